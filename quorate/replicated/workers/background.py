@@ -3,6 +3,9 @@
 A subclass only implements `_submit`, which starts its coroutine. That coroutine gets an event called `stopping`, and
 waits for it with `until_stop`. The event is set when the program leaves the `with` block or calls `stop`, or shortly
 before `quorate run` kills the process.
+
+`quorate run`, or `run` for short, is the command that starts the program. When it is told to stop, it gives the program
+a grace period, and announces the end of that in a file. `grace_left_s` reads the file, and returns None before then.
 """
 
 from __future__ import annotations
@@ -33,8 +36,8 @@ _LAST_S: Final = 1.5
 """A task stops by itself so long before `run` kills its process, or in the last third of a shorter time."""
 
 _listening: WeakValueDictionary[asyncio.AbstractEventLoop, asyncio.Lock] = WeakValueDictionary()
-"""A lock for each loop, so that only one of its tasks at a time polls for the file by which `run` announces its stop.
-"""
+"""A lock for each loop, so that only one of its tasks at a time polls for `run`'s file. Once the file is there, the
+others get the lock in turn, and find the file at once."""
 
 
 class BackgroundTask(NeedsStart, ABC):
@@ -43,10 +46,11 @@ class BackgroundTask(NeedsStart, ABC):
     _NAME: ClassVar[str]
     """What a program calls, such as "consume"."""
     _NOUN: ClassVar[str]
-    """What that makes, such as "consumer"."""
+    """What messages call the task, such as "consumer"."""
 
     def __init__(self, client: AnyClient) -> None:
-        # A subclass calls this last, so that a refused argument does not also lead to the warning.
+        # From here on, the program gets a warning if it drops the object without having started it (`expect_start`,
+        # which `note_start` calls off). So a subclass checks its arguments first, or a refused one would also warn.
         self._client = client
         self._ended: Future[None]
         self._ask_to_stop: Callable[[], None]
@@ -54,7 +58,6 @@ class BackgroundTask(NeedsStart, ABC):
         """The process in which the task runs, or 0 while it does not. So a forked child sees it as not started."""
         form = f"{self._NAME}(...)"
         remedy = f"`with {form}:` or `{form}.start()`" if isinstance(client, SyncClient) else f"`async with {form}:`"
-        # This warns if the program drops the object without having started it.
         expect_start(self, self._NAME, remedy)
 
     async def __aenter__(self) -> Self:
@@ -82,8 +85,8 @@ class BackgroundTask(NeedsStart, ABC):
             raise TypeError(
                 f"start() and a plain `with` need a SyncClient. With a Client, write `async with {self._NAME}(...)`"
             )
-        # Hooks run in reverse order. A consumer's `_submit` adds one that stops all consumers together, which must run
-        # first.
+        # Register this before `_begin`, because exit hooks run in reverse order. A consumer's `_submit` adds a hook
+        # that stops all consumers together, which must run before this one waits for a single consumer.
         atexit.register(self.stop)
         self._begin(None)
         return self
@@ -101,7 +104,11 @@ class BackgroundTask(NeedsStart, ABC):
 
     @abstractmethod
     def _submit(self, client: Client, home: asyncio.AbstractEventLoop | None, stopping: asyncio.Event) -> Future[None]:
-        """Start the task, from the program's thread.  home: the program's loop, if it has one."""
+        """Start the task from the program's thread, and return the future that `stop` waits for.
+
+        client: The asyncio client on whose loop the task runs. A SyncClient has one on a thread.
+        home: The loop for the program's own coroutines, such as a handler. It is None without `async with`.
+        """
 
     def _begin(self, home: asyncio.AbstractEventLoop | None) -> None:
         note_start(self)
@@ -119,7 +126,7 @@ class BackgroundTask(NeedsStart, ABC):
         self._pid = os.getpid()
 
     def _end(self) -> Future[None] | None:
-        """Ask it to stop; returns what to wait for, if it runs in this process."""
+        """Ask the task to stop, and return the future to wait for, or None if it is not running in this process."""
         if self._pid != os.getpid():
             return None
         self._pid = 0

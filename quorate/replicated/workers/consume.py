@@ -2,6 +2,9 @@
 
 This file is the consumer as a program sees it: it checks the arguments, and starts and stops a `RunningConsumer`
 (consumers.py) on the client's loop. `BackgroundTask` (background.py) provides `with`, `async with` and `start`.
+
+While consumers run, a SIGTERM that has no handler waits for their jobs. After the last consumer has stopped,
+`release_sigterm` lets the signal end the process at once again.
 """
 
 from __future__ import annotations
@@ -33,6 +36,7 @@ from quorate.sync_client import AnyClient
 V = TypeVar("V")
 
 _INSTANCES_KEPT: Final = 1_024
+"""A consumer of all instances keeps the objects of so many, so that it need not make one for each job."""
 
 
 class _Options(TypedDict, total=False):
@@ -106,17 +110,17 @@ class consume(BackgroundTask):  # noqa: N801 - it is used like a function, as co
             )
         if type(attempts) is not int or attempts < 1:
             raise ValueError(f"attempts must be a whole number, 1 or more, not {attempts!r:.80}")
-        delay_ms_of(retry_s, "retry_s")
+        delay_ms_of(retry_s, "retry_s")  # This only checks the argument.
         check_ttl(ttl_s)
         if stop_s is not None and not (_is_number(stop_s) and stop_s >= 0):
             raise ValueError(f"stop_s must be 0 or more seconds, or None, not {stop_s!r:.80}")
         if time_limit_s is not None and not (_is_number(time_limit_s) and 0 < time_limit_s < inf):
             raise ValueError(f"time_limit_s must be a number of seconds above 0, or None, not {time_limit_s!r:.80}")
-        checked = JobHandler(handler, reference.backend.client, object_of)
+        job_handler = JobHandler(handler, reference.backend.client, object_of)
         self._settings = ConsumerSettings(
             queue=reference,
             is_for_all_instances=object_of is not None,
-            handler=checked,
+            handler=job_handler,
             concurrency=concurrency,
             attempts=attempts,
             retry_s=retry_s,
@@ -146,12 +150,12 @@ class consume(BackgroundTask):  # noqa: N801 - it is used like a function, as co
         prefix, is_for_all = self._settings.queue.prefix, self._settings.is_for_all_instances
         # A store in memory has to know its consumers, so that a test's `drain` can wait for them.
         note_consumer(client, Consumer(prefix, is_for_all, consumer.has_token), ended)
-        consumer.stop.register(ended)
+        consumer.stop.register(ended)  # The consumer also stops when its client is closed, or the process ends.
         # `stop` waits for this future. It can be done before `ended`, if a plain function runs on beyond `stop_s`.
         return consumer.stop.released
 
     def _end(self) -> Future[None] | None:
-        released = super()._end()
+        released = super()._end()  # This is the future from `_submit`, or None if the consumer is not running.
         if released and self._consumer.is_called_by_job():
             return None  # A handler that stops its own consumer must not wait for itself.
         return released
@@ -183,6 +187,7 @@ def _queue_and_instances(queue: object, client: AnyClient | None) -> tuple[Queue
 
     @lru_cache(_INSTANCES_KEPT)
     def object_of(queue_prefix: str) -> Any:
+        # This is like `cls.on(client, instance)`, but without the requests that check a new object's schema.
         return unprepared(cls, default, instance_of(queue_prefix))
 
     return getattr(default, name), object_of

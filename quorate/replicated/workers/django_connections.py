@@ -1,7 +1,11 @@
 """Treats Django's database connections around a job as Django does around a request.
 
-A thread keeps its connection, and only a request's signals drop a dead or old one. Those signals are not sent here,
-since their other receivers expect a request. Django is never imported: a program without it pays one lookup.
+Django keeps a connection for each thread, and drops a dead or old one only when it signals the start or the end of a
+request. A job's thread serves no requests, so it would keep a dead connection for ever. We do that work directly,
+because the other receivers of those signals expect a real request.
+
+Django and asgiref, its bridge between coroutines and threads, are only looked up in `sys.modules`. So a program that
+does not use them never imports them.
 """
 
 from __future__ import annotations
@@ -28,28 +32,32 @@ def call_as_request(function: Callable[[], R]) -> R:
 
 
 async def await_as_request(function: Callable[[], Awaitable[R]]) -> R:
-    """Await what a function returns. Its queries get a thread of their own, as those of an ASGI request do.
+    """Await what a function returns, and then close the connections that its database queries have used.
 
-    On the thread that all other coroutines share, one job would close the connection under another's cursor.
+    Django runs a coroutine's queries on a thread, and by default all coroutines share one. There, one job would close
+    the connection under another's cursor. So each job gets a thread of its own, as an ASGI request does.
     """
     if not _has_django():
         return await function()
     asgiref = sys.modules["asgiref.sync"]
     close = asgiref.sync_to_async(_close_connections)
     if asyncio.get_running_loop() in asgiref.AsyncToSync.loop_thread_executors:
-        # Under `async_to_sync`, as in an async test, queries belong on the caller's thread and in its transaction.
+        # `async_to_sync` runs this loop, as in Django's async tests. Queries then belong on the thread that has called
+        # it, and in that thread's transaction, so the job gets no thread of its own.
         await close(is_shared=True)
         return await function()
+    # The first query inside this block starts a thread, which ends with the block.
     async with asgiref.ThreadSensitiveContext() as context:
         try:
             return await function()
         finally:
-            if context in asgiref.SyncToAsync.context_to_thread_executor:  # A job without queries needs no thread.
+            # If the job has made no query, `close` would start a thread for nothing.
+            if context in asgiref.SyncToAsync.context_to_thread_executor:
                 await close(is_last=True)
 
 
 def _has_django() -> bool:
-    # Another thread may be in the midst of the import.
+    # We look for an attribute, because the module is listed while another thread is still importing it.
     return hasattr(sys.modules.get("django.db"), "connections") and sys.modules["django.conf"].settings.configured
 
 
@@ -63,7 +71,7 @@ def _close_connections(*, is_last: bool = False, is_shared: bool = False) -> Non
         return
     for connection in sys.modules["django.db"].connections.all(initialized_only=True):
         if connection.in_atomic_block and not is_last:
-            continue  # a test's transaction
+            continue  # Closing it would break a transaction that the job has not begun, such as a test's.
         try:
             if is_last:
                 connection.close()
@@ -72,5 +80,6 @@ def _close_connections(*, is_last: bool = False, is_shared: bool = False) -> Non
                 connection.queries_log.clear()
         except Exception:  # The job's own outcome stands.
             _log.warning("cannot close the connection to Django's database %r", connection.alias, exc_info=True)
-        # A kept connection is tested at its next use. Otherwise each thread's dead one would cost a job an attempt.
+        # Have Django test the connection at its next use. Otherwise, after a restart of the database, one job would
+        # fail on each thread.
         connection.health_check_enabled, connection.health_check_done = True, False

@@ -13,8 +13,13 @@ A trip from a thread to the loop and back costs more than a quick job does. So a
 the next one of the same slot, and runs that too. Only the last job's result goes back to the loop. The earlier jobs
 have all succeeded, and the consumer has recorded that when it was asked (`go_on` in consumers.py).
 
-A job with a time limit is in `timed_runs` while its handler runs. That is how overdue.py knows which handlers are still
-running after their limit. A job without a time limit has an infinite `deadline`.
+Both methods return a `Result`, which is (value, None) or (None, error), so they never raise a handler's error. They
+also keep the job up to date for the code that may have to stop it:
+
+- `job.note` records whether the handler is on a thread, where it cannot be interrupted (job_states.py).
+- `job.task` is a coroutine's task, for cancelling it. `job.thread_id` lets the log say where a handler hangs.
+- A job with a time limit, and thus a finite `deadline`, is in the process's `timed_runs` while its handler runs. That
+  is how overdue.py knows which handlers are still running after their limit.
 """
 
 from __future__ import annotations
@@ -38,7 +43,7 @@ from transport.system.greenlets import hub_of_caller, thread_starter
 Inbox: TypeAlias = queue.SimpleQueue[Callable[[], None] | None]
 """The calls for one thread. None ends it."""
 OwnLoop: TypeAlias = asyncio.Future[tuple[asyncio.AbstractEventLoop, asyncio.Event]]
-"""A loop on a thread, once it runs, and the event that ends it."""
+"""A loop that we have started on a thread. The future gets the loop once that runs, and the event that ends it."""
 Starter: TypeAlias = Callable[[Callable[[], object]], object]
 """Starts a function on a new thread, or under gevent on a new greenlet."""
 ThreadCall: TypeAlias = tuple[ClaimedJob, Context, Callable[[], object]]
@@ -47,7 +52,7 @@ _LOOPS_MAX: Final = 8
 """Up to so many consumers of a client get a loop each, so a coroutine that blocks holds up no other consumer."""
 _IDLE_THREADS: Final = 16
 _IDLE_S: Final = 5.0
-"""A client keeps `_IDLE_THREADS` without work. Further ones end when they have had none for so long."""
+"""A client keeps up to `_IDLE_THREADS` idle threads. Any further ones end when they have been idle for `_IDLE_S`."""
 
 
 class HandlerThreads:
@@ -56,19 +61,19 @@ class HandlerThreads:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self._idle: dict[Inbox, float] = {}
-        """The inboxes of the threads without work, each with the time since when, oldest first."""
+        """The inboxes of the idle threads, each with the time at which it became idle, oldest first."""
         self._trimming: asyncio.TimerHandle | None = None
         self._all: set[Inbox] = set()
         self._users: dict[OwnLoop, int] = {}
-        """How many consumers use each of the loops that it has started."""
+        """How many consumers use each of the loops that `join_loop` has started."""
 
     def take(self, preferred: Inbox | None, start_thread: Starter) -> Inbox:
-        """A thread for one call. Raises RuntimeError if none is to be had."""
+        """The inbox of a thread for one call. Raises RuntimeError if a new thread is needed, and cannot be started."""
         if preferred is not None and self._idle.pop(preferred, None) is not None:
             return preferred
         if self._idle:
-            return self._idle.popitem()[0]
-        inbox: Inbox = queue.SimpleQueue()  # Eventlet may have replaced it since the import.
+            return self._idle.popitem()[0]  # Take the one that worked last, so that surplus threads stay idle and end.
+        inbox: Inbox = queue.SimpleQueue()  # Look the class up now, because Eventlet may have patched it.
         start_thread(partial(_serve_calls, inbox))
         self._all.add(inbox)
         return inbox
@@ -80,6 +85,7 @@ class HandlerThreads:
             self._trim()
 
     def _trim(self) -> None:
+        """End the surplus threads that have been idle for long enough, and look again later if more are left."""
         for inbox, since in [*self._idle.items()][:-_IDLE_THREADS]:
             if monotonic() >= since + _IDLE_S:
                 del self._idle[inbox]
@@ -109,7 +115,7 @@ class HandlerThreads:
         return own
 
     def leave_loop(self, own: OwnLoop) -> None:
-        """A loop ends with its last consumer."""
+        """Undo `join_loop`. The last consumer ends the loop, or has it ended as soon as it has started."""
 
         def end(_: object) -> None:
             loop, closing = own.result()
@@ -132,7 +138,9 @@ class HandlerThreads:
 class HandlerExecutor:
     """Runs the handlers of one consumer. Make it in the program's thread, and use it on `loop`.
 
-    home: the program's loop, if it has one.
+    loop: The client's loop.
+    home: The program's loop, on which coroutines run. With an asyncio client, that is normally `loop` too. If it is
+        None, the first coroutine gets a loop from `HandlerThreads`, which is the home from then on.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, home: asyncio.AbstractEventLoop | None) -> None:
@@ -157,7 +165,8 @@ class HandlerExecutor:
     ) -> Result:
         """Call a function on a thread, and return its result. It uses the thread of the last call if that is free.
 
-        next_call: The thread calls this after each success, and runs the job that it returns too.
+        next_call: The thread calls this after each success. If that returns another job, the thread runs that one too,
+            and the result is then the last job's.
         """
         done: asyncio.Future[Result] = self._loop.create_future()
 
@@ -169,7 +178,8 @@ class HandlerExecutor:
                 while True:
                     job.thread_id = threading.get_ident()
                     result = context.run(function), None
-                    if result[0] is not None and inspect.isawaitable(result[0]):  # The rest of the job needs a loop.
+                    # A function that returns a coroutine is not done yet. The caller passes that on to `on_loop`.
+                    if result[0] is not None and inspect.isawaitable(result[0]):
                         break
                     job.note("return")
                     # `next_call` takes the consumer's `_handover` lock, which the loop's thread takes too. A greenlet
@@ -185,12 +195,13 @@ class HandlerExecutor:
             call_soon(self._loop, partial(end, result))
 
         def end(result: Result) -> None:
-            """Back on the client's loop."""
+            """On the client's loop: free the thread whose `inbox` is taken below, and pass the result on."""
             if inbox:
                 self.threads.put_back(inbox)
             if not done.done():
                 done.set_result(result)
-            elif result[1] is not None:  # Nobody waits for this error any more, so free what its traceback keeps.
+            elif result[1] is not None:
+                # A time limit or a stop has cancelled `done`. Nobody gets this error, so free what its traceback keeps.
                 drop_frames(result[1])
 
         try:
@@ -210,14 +221,15 @@ class HandlerExecutor:
         """Run a coroutine function on the program's loop, and return its result.
 
         is_cancellable: Whether the job may cancel the task when it times out or loses its item. A command passes False,
-            because its commit is fenced anyway.
+            because its commit cannot succeed without the claim anyway.
         """
         try:
             home = self._home or await self._join_loop()
         except RuntimeError as error:  # no thread is to be had
             return None, error
         done: asyncio.Future[Result] = self._loop.create_future()
-        # Another job may be blocking the loop. That wait must not count, so the time limit is off until `begin`.
+        # Another job may be blocking the program's loop, and that wait must not count towards the time limit. So the
+        # limit is off until `begin`, which moves the job's start and its deadline by the length of the wait.
         deadline, job.deadline, asked_at = job.deadline, inf, monotonic()
 
         def begin() -> None:
@@ -234,6 +246,7 @@ class HandlerExecutor:
                     job.cancel()
 
         def end(task: asyncio.Task[Result]) -> None:
+            """On the program's loop: pass the task's result to the client's loop."""
             timed_runs.discard(job)
             result: Result
             if task.cancelled():
@@ -258,17 +271,17 @@ class HandlerExecutor:
 
     async def _join_loop(self) -> asyncio.AbstractEventLoop:
         self._own_loop = self._own_loop or self.threads.join_loop(self.start_thread)
-        self._home, _ = await asyncio.shield(self._own_loop)
+        self._home, _ = await asyncio.shield(self._own_loop)  # Other slots wait for the same future.
         return self._home
 
     def close(self) -> None:
-        """Give up the loop that it has joined."""
+        """Leave the loop that `HandlerThreads` has provided, if there is one."""
         if self._own_loop:
             self.threads.leave_loop(self._own_loop)
 
     def needs_caller(self) -> bool:
-        """Whether the caller is on the loop of unfinished coroutines, which could not end while it blocks to wait."""
-        with suppress(RuntimeError):  # it has none
+        """Whether unfinished handlers run on the caller's own loop, so that a blocking wait for them would hang."""
+        with suppress(RuntimeError):  # The caller is on no loop.
             return bool(self._tasks) and not self._is_green and asyncio.get_running_loop() is self._home
         return False
 
@@ -286,7 +299,7 @@ def _serve_calls(inbox: Inbox) -> None:
 
 def _run_loop(main: Coroutine[Any, Any, None]) -> None:
     """Like `asyncio.run`, but a task that raises SystemExit or KeyboardInterrupt does not end the others' loop."""
-    # A greenlet shares the main thread, where these exceptions may come from a signal.
+    # Under gevent, we let them through. A greenlet shares the main thread, where they may come from a signal.
     exits = (SystemExit, KeyboardInterrupt) if hub_of_caller() is None else ()
     with asyncio.Runner() as runner:
         task = runner.get_loop().create_task(main)
@@ -296,6 +309,7 @@ def _run_loop(main: Coroutine[Any, Any, None]) -> None:
 
 
 async def _result_of(function: Callable[[], Awaitable[object]]) -> Result:
+    """Await a handler. This also catches SystemExit, because a task that raises that would stop its whole loop."""
     try:
         return await function(), None
     except (Exception, SystemExit) as error:

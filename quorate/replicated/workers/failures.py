@@ -1,19 +1,23 @@
 """Whose fault a job's failure is, and what it costs the item.
 
-When a handler raises, its consumer asks `RetryPolicy` how the claim ends. Normally the failure uses up an attempt, so
-the item is retried after a pause, or is dead-lettered after its last attempt. A full store, an outage, a stop and
-`Retry` cost nothing. The end of a recycled worker costs an attempt, or a job that outlasts every worker would begin
-again without end.
+When a handler raises, its consumer asks `RetryPolicy` for the job's *ending*, which tells the store what becomes of the
+item. Normally the failure uses up an attempt. The ending is then "retry", with a pause, or after the last attempt
+"set_aside", which dead-letters the item. A full store, an outage, a stop and the exception `Retry` cost nothing, and
+their ending is "give_back".
+
+One kind of stop does cost an attempt. A web server *recycles* a worker after a number of requests, and a job that
+outlasts every worker would otherwise begin again without end. shutdown.py fails such a job with the text RECYCLED.
 
 A claim that ran out is harder to judge. Suppose that a process dies with ten jobs, because one of them has used up its
 memory. All ten are *lost*, and nothing says which one is to blame. So:
 
 1. The first such loss is a plain failure.
 2. An item that is lost again is a *suspect*. `JobQuarantine` lets it run alone in its process.
-3. A loss dead-letters an item only if a poison flag in the store (claims.py) proves that it was alone.
+3. A loss dead-letters an item only if it was alone. The proof is its *poison flag*, a key that is in the store during
+   its last attempt, and stays there if the process dies.
 
 A job's `item_name.failures` counts the item's earlier failed attempts. `may_have_committed` is set if a commit of its
-command had an unknown outcome, and `is_over` once it has timed out, lost its item or been cut off.
+command had an unknown outcome, and `is_over` once it has timed out, lost its item or been cut off by a stop.
 """
 
 from __future__ import annotations
@@ -46,7 +50,7 @@ PAUSE_MAX_S: Final = 3_600.0
 ALONE_S: Final = 30.0
 """A suspect waits up to so long for the other jobs to end. Once it runs, no new job begins for up to as long."""
 _TURN_MAX_S: Final = 600.0
-"""A suspect that hangs holds up the next one for so long."""
+"""A suspect that has run for so long counts as hung, and no longer holds up the next suspect."""
 LOST: Final = "its claim ran out: the consumer died, was cut off, or stood still or held the GIL for longer than ttl_s"
 RECYCLED: Final = "its worker reached the web server's limit of requests: raise stop_s, or consume in a separate worker"
 
@@ -65,13 +69,16 @@ class RetryPolicy:
             if job.state == "timed_out" and not (job.may_have_committed or self._claims.has_seen_outage()):
                 limit_s = job.deadline - job.began_at
                 return self.failure(job, f"TimeoutError: it ran for longer than time_limit_s={limit_s:g}")
-            # The job has lost its item, or its own earlier commit has ended the claim. Neither is a failure.
+            # The job was ended from outside, or its own earlier commit has ended the claim. Neither is a failure. If
+            # the claim no longer exists, the store ignores this ending.
             if job.is_over or (isinstance(error, LeaseLost) and job.may_have_committed):
                 return ClaimOutcome(job.claim, "give_back")
             if delay_ms := _requested_delay_ms(error):
                 return ClaimOutcome(job.claim, "give_back", delay_ms)
             if any(isinstance(cause, StoreFull) for cause in causes):
                 return None
+            # A timeout or a lost connection excuses the job only if the consumer cannot reach the cluster either. The
+            # handler may have got that error from another cluster, or from a call that is too slow.
             is_outage = any(map(is_transient, causes)) and self._claims.is_cut_off(job)
             if is_outage or (is_stopping and any(map(is_from_exit, causes))):
                 log.warning(
@@ -83,13 +90,14 @@ class RetryPolicy:
                 return ClaimOutcome(job.claim, "give_back")
             return self.failure(job, error)
         finally:
-            drop_frames(error)
+            drop_frames(error)  # The error has been dealt with, so free the handler's variables in its traceback.
 
     def failure(self, job: ClaimedJob, why: BaseException | str, *, stored: str = "") -> ClaimOutcome:
         """Count a failed attempt, log it, and return the ending: a retry after a pause, or else the dead letter.
 
         why: The handler's exception, or a description.
-        stored: Another text for the queue's `failed()`. It may show the item's data, which the log must not.
+        stored: The reason that the queue's `failed()` shows for a dead letter, if that is not `why`. It may have the
+            item's data, which the log must not show.
         """
         failures = job.item_name.failures + 1
         if isinstance(why, str):
@@ -98,6 +106,7 @@ class RetryPolicy:
             error, text = why, text_of(why)
         limit = "" if self._attempts == UNLIMITED else f" of {self._attempts}"
         what = f"{self._claims.label(job)} has failed attempt {failures}{limit}"
+        # The log shows an exception as its traceback. After a timeout, `hung_at` says where the handler was.
         cause = "" if error else f": {text}{job.hung_at}"
         if failures >= self._attempts:
             log.error("%s, and is dead-lettered%s", what, cause, exc_info=error)
@@ -108,12 +117,15 @@ class RetryPolicy:
 
     def pause_s(self, job: ClaimedJob) -> float:
         """The pause before its next attempt. It has jitter, so that items which have failed together come apart."""
-        doubled_s = self._retry_s * 2.0 ** min(job.item_name.failures, 32)
+        doubled_s = self._retry_s * 2.0 ** min(job.item_name.failures, 32)  # A large exponent would overflow.
         pause_s = min(doubled_s, max(PAUSE_MAX_S, self._retry_s))
         return pause_s * (1 + random.random() / 2)
 
     def is_suspect(self, job: ClaimedJob) -> bool:
-        """Whether a lost item runs alone next. With one or two attempts, it cannot afford a plain failure first."""
+        """Whether a lost item runs alone next, which it does if it has failed before in any way.
+
+        If only one or two attempts are allowed, it runs alone at once, because it cannot afford a plain failure first.
+        """
         return job.item_name.failures > 0 or self._attempts <= 2
 
     def is_last(self, job: ClaimedJob) -> bool:
@@ -162,13 +174,16 @@ class JobQuarantine:
             self._line.remove(job)
 
     def _is_first(self, job: ClaimedJob) -> bool:
-        """Whether no suspect is ahead of this one, except for those that hang."""
+        """Whether no suspect is ahead of this one in the line, except for those that hang."""
         # `began_at` is infinite until a suspect's turn begins, so one that still waits never counts as hung.
         not_hung = (suspect for suspect in self._line.copy() if monotonic() < suspect.began_at + _TURN_MAX_S)
         return next(not_hung) is job
 
     def _has_company(self) -> bool:
-        """Whether another job runs or is about to. One that has run for longer than ALONE_S is not waited for."""
+        """Whether another job runs or is about to. One that has run for longer than ALONE_S is not waited for.
+
+        Waiting suspects are parked, so they count neither themselves nor each other.
+        """
         since = monotonic() - ALONE_S
         jobs = (job for claims in self.consumers.copy() for job in claims.tokens.copy().values())
         # None stands for a token whose request is under way, and may bring an item. A job that has yet to begin counts
@@ -182,18 +197,24 @@ if hasattr(os, "register_at_fork"):
 
 
 def unless_replaced(job: ClaimedJob) -> str:
-    """The condition that the log adds when it says that a job will run again. A keyed job can give way at any time."""
+    """What the log adds when it says that a job will run again.
+
+    A job that was appended with `key=` has a tag in its name. The program can replace or cancel it at any time.
+    """
     return " unless it is cancelled or gives way to a newer job with its key" if tag_in(job.item_name.place) else ""
 
 
 def text_of(error: BaseException) -> str:
-    """An error as the store keeps it."""
+    """An error's type and message for the store, shortened, and with escapes for what UTF-8 cannot encode."""
     text = "".join(format_exception_only(error)).strip()
     return text.encode(errors="backslashreplace").decode()[:ERROR_CHARS_MAX]
 
 
 def _requested_delay_ms(error: BaseException) -> int:
-    """The delay of a `Retry`, or the longest delay if the tasks of a group have raised nothing else; otherwise 0."""
+    """The delay that a `Retry` asks for, or 0 for any other error.
+
+    An exception group counts as a `Retry` if it has nothing else in it, and its longest delay applies.
+    """
     if isinstance(error, BaseExceptionGroup):
         delays_ms = [*map(_requested_delay_ms, error.exceptions)]
         return max(delays_ms) if all(delays_ms) else 0

@@ -1,7 +1,8 @@
 """Parks the jobs that a full store has refused.
 
 If such an item were given back at once, it would be claimed again at once, ahead of the items that could free room. So
-the consumer (consumers.py) keeps its claim, goes on with other items, and gives all refused items back after a pause.
+the consumer (consumers.py) *parks* the job, which means that it keeps renewing the claim, and goes on with other items.
+After a pause, all refused items go back to their queue together, which costs them no attempt.
 """
 
 from __future__ import annotations
@@ -20,11 +21,14 @@ from storage.kv.messages.claim_protocol import CLAIMS_MAX
 _PARKED_MAX: Final = 2_000
 _FULL_FIRST_S: Final = 1.0
 _FULL_MAX_S: Final = 30.0
-"""The pause doubles up to this."""
+"""The pause doubles from `_FULL_FIRST_S` up to this, for as long as the store keeps refusing jobs."""
 
 
 class RefusedJobs:
-    """The refused jobs of one consumer. start_chore: runs a coroutine until the consumer stops."""
+    """The refused jobs of one consumer.
+
+    start_chore: Starts a task that the consumer's stop cancels. The stop then gives the parked items back itself.
+    """
 
     def __init__(self, claims: Claims, start_chore: Callable[[Coroutine[Any, Any, None]], object]) -> None:
         self._claims, self._start_chore = claims, start_chore
@@ -37,6 +41,8 @@ class RefusedJobs:
 
     def park(self, job: ClaimedJob) -> None:
         """Keep a job's claim during a pause."""
+        # A store that stays full refuses its items again after each pause. So if nothing was refused for twice the
+        # longest pause, the store has had room in between.
         is_new_shortage = monotonic() > self._refused_at + 2 * _FULL_MAX_S
         if is_new_shortage:
             self._pause_s = _FULL_FIRST_S
@@ -46,18 +52,21 @@ class RefusedJobs:
                 self._claims.queue,
             )
             self._start_chore(self._give_back_later())
-        job.end()
-        job.unload()
+        job.end()  # The handler's further calls fail, if it has left a thread or a task behind.
+        job.unload()  # Only the claim is needed from now on, and not the item's value.
         job.note("park")
         self._refused_at = monotonic()
         self._jobs.append(job)
 
     async def _give_back_later(self) -> None:
-        """Wait for a pause in which no more jobs were refused, so that all other items have had a turn."""
+        """Give all parked items back, once no job has been refused for a whole pause.
+
+        Each refusal begins the pause anew, so that all other items in the queue have had a turn by then.
+        """
         latest = monotonic() + 10 * _FULL_MAX_S  # Steady refusals must not keep the first jobs parked for ever.
-        while (left_s := min(self._refused_at + self._pause_s, latest) - monotonic()) > 0:  # noqa: ASYNC110 - it moves
+        while (left_s := min(self._refused_at + self._pause_s, latest) - monotonic()) > 0:  # noqa: ASYNC110
             await asyncio.sleep(left_s)
         jobs, self._jobs = self._jobs, []
         self._pause_s = min(2 * self._pause_s, _FULL_MAX_S)
-        for first in range(0, len(jobs), CLAIMS_MAX):
+        for first in range(0, len(jobs), CLAIMS_MAX):  # One request can end only so many claims.
             await self._claims.exchange(jobs[first : first + CLAIMS_MAX])

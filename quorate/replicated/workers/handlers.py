@@ -1,13 +1,15 @@
 """`JobHandler`: calls the handler that a program has given to `consume`.
 
-There are two kinds of handlers, and a slot (consumers.py) uses one method for each:
+There are two kinds of handlers, and the consumer (consumers.py) uses one method for each:
 
 - `call` is for a function or a coroutine function. The consumer ends the claim afterwards, so the job may run twice.
 - `commit` is for a `@command`. Its commit also ends the claim, so it takes effect exactly once. The calls for several
   items are *chained*, which lets them share one commit.
 
-Either way, the handler runs with its job as the fence of its commands, and executors.py finds it a thread or a loop. A
-command runs where a call of it would: on the loop of a Client, or on a thread with a SyncClient.
+Either way, the handler runs in the context from `job.new_context()`, where its commands take effect only while the job
+still has its claim. The `executor` runs it on a thread or on a loop, and returns a pair of its value and its error. A
+command runs where a call of it would: on the loop of a Client, or on a thread with a SyncClient. `call_as_request` and
+`await_as_request` drop Django's dead database connections around a function, if the program uses Django.
 """
 
 from __future__ import annotations
@@ -40,18 +42,21 @@ from transport.util.annotations import signature_of
 HELD_S: Final = 0.05
 """A slow item may hold up the items that were claimed with it for so long. Then those are given back."""
 _REPEAT_S: Final = 0.1
+"""The pause before a command is called again after an outage."""
 
 
 class JobHandler:
     """A program's handler. Raises TypeError for one that cannot work.
 
-    instance_of: for a consumer of all instances, makes the object that has a queue. The handler gets it first.
+    instance_of: A consumer of all instances of a class passes this function. It takes the prefix of a job's queue, and
+        returns the object of that instance, which the handler gets before the item.
     """
 
     def __init__(
         self, function: Callable[..., object], client: AnyClient, instance_of: Callable[[str], Any] | None = None
     ) -> None:
         self._function, self._client, self._instance_of = function, client, instance_of
+        # A command may be wrapped, as in `partial(site.send, urgent=True)`. `inner` is the handler without wrappers.
         inner, self._args, self._kwargs = function, tuple[Any, ...](), dict[str, Any]()
         if isinstance(function, partial):
             inner, self._args, self._kwargs = function.func, function.args, function.keywords
@@ -67,6 +72,7 @@ class JobHandler:
         self._is_async = inspect.iscoroutinefunction(function)
         if isinstance(inner, BoundQuery | Query):
             raise TypeError(f"consume takes a function or a @command as its handler, but {inner!r} is a query")
+        # From here on, `function` is only for checking the signature. For a command, it is the undecorated method.
         if self._command is not None:
             backend, method = parts_of(self._command)
             if backend.client is not client:
@@ -74,8 +80,7 @@ class JobHandler:
                     f"{inner!r} cannot commit together with its queue, because they use different clients. Bind both "
                     "objects to the same client"
                 )
-            # This is only for checking the signature, with None in the place of `self`.
-            function = partial(method, None, *self._args, **self._kwargs)
+            function = partial(method, None, *self._args, **self._kwargs)  # None stands in for `self`.
         elif self._method is not None:
             function = partial(self._method.function, **self._kwargs)
         _check_function(function, takes_instance=instance_of is not None)
@@ -94,13 +99,15 @@ class JobHandler:
     async def call(
         self, executor: HandlerExecutor, job: ClaimedJob, go_on: Callable[[], ClaimedJob | None]
     ) -> BaseException | None:
-        """Call the function or the coroutine; returns what it has raised for the last job.
+        """Call the function or the coroutine for a job, and return the error that it has raised, or None.
 
-        go_on: a thread that has done a job asks it for the next. A trip to the loop costs more than a quick job does.
+        go_on: After a plain function has succeeded, its thread calls this, and also runs the job that it returns, if
+            any. That saves a trip to the loop, which costs more than a quick job. The error is then the last job's.
         """
         context = job.new_context()
 
         def next_call() -> ThreadCall | None:
+            """On the thread: move on to the next job, if there is one, and return what the thread needs to run it."""
             nonlocal job, context
             following = go_on()
             if following is None:
@@ -131,8 +138,9 @@ class JobHandler:
 
         take_next: The request that claims the next items. It goes along only if the commit includes the last item.
         """
-        # A ClientError that the method itself raises is a failure of the job. Any other is an error of the commit.
+        # The ClientErrors that the method itself has raised. They fail the job, and say nothing about the commit.
         raised: list[BaseException] = []
+        # How long the method has run for each job, in all its runs together.
         spent_s: dict[ClaimedJob, float] = {}
 
         def run(job: ClaimedJob, invocation: Invocation[Any], transaction: Transaction) -> None:
@@ -140,7 +148,8 @@ class JobHandler:
             if job is not jobs[0] and sum(spent_s.values()) > HELD_S:
                 return  # Writing nothing ends the chain here. Other consumers may be idle, and can take the rest.
             began = monotonic()
-            # The time limit belongs to the first job. Note which item its handler is really at, in case it hangs there.
+            # The whole chain runs under the first job's time limit. Note which item it has reached, so that if it hangs
+            # there, that item's retry finds the attempt that is still running.
             timed_runs.move(jobs[0], job.item_id)
             try:
                 invocation.run(transaction)
@@ -150,16 +159,18 @@ class JobHandler:
             finally:
                 spent_s[job] = spent_s.get(job, 0) + monotonic() - began
                 self.command_s = sum(spent_s.values()) / len(spent_s)
-            # The guard's key is the one under which the store keeps the claimed item.
+            # `guard.key` is the key under which the store keeps the claimed item, and the commit deletes it.
             transaction.end_claim(job.guard.key, take_next if job is jobs[-1] else None)
 
         def call_for(job: ClaimedJob) -> Invocation[Any]:
+            """The command's call for a job, as a program would make it, but with `run` around its method."""
             invocation = call_of(*self._command_for(job), self._kwargs, job.item_json)
             assert isinstance(invocation, Invocation)
             return replace(invocation, run=partial(run, job, invocation))
 
         backend, _ = parts_of(self._command_for(jobs[0])[0])
         call, context = call_for(jobs[0]), jobs[0].new_context()
+        # Each further call brings its job's guard, so that it takes effect only while that job has its claim.
         call.chained = [(call_for(job), job.guard) for job in jobs[1:]]
         while True:
             if isinstance(self._client, SyncClient):
@@ -173,6 +184,8 @@ class JobHandler:
                 return pending
             if not isinstance(error, ClientError) or error in raised:
                 return error
+            # A request has failed. If the commit may have been applied anyway, the next try may find the claims gone,
+            # which must not count as a failure of the jobs.
             for job in jobs:
                 job.may_have_committed |= not error.certainly_not_applied
             if not is_transient(error):

@@ -1,15 +1,17 @@
 """The states of a job in its consumer's process.
 
-    claimed     The job has a slot, and no thread is working on it. A coroutine runs in this state.
-    alone       The same, for a suspect whose turn to run alone has come (failures.py).
+A *job* is a claimed item of a queue, and a *slot* is the consumer's task that runs the handler for it. A *suspect* is
+an item that may have killed its process, and so has to run without any other job.
+
+    claimed     The job has a slot, and no thread is working on it. Every job begins here, and a coroutine runs here.
+    alone       Like "claimed", but for a suspect whose turn has come.
     on_thread   A thread runs the handler, so the job cannot be interrupted.
-    returned    The thread has done the whole job.
+    returned    The function has returned on its thread, so the job has succeeded.
     timed_out   The job has exceeded its time limit. What its handler does afterwards no longer counts.
     parked      The job keeps its claim without a slot. It waits for room in the store, for an earlier attempt, for its
                 turn to run alone, or for the request that ends its claim.
 
-A *slot* is the consumer's task that runs the handler, and a *suspect* is an item that may have killed its process. The
-events are:
+The events are:
 
     isolate       A suspect is about to run alone.
     enter_thread  The job is handed to a thread.
@@ -18,10 +20,11 @@ events are:
     time_out      The time limit has passed.
     park, resume  The job gives up its slot, or gets one again.
 
-"alone" matters only before the handler begins, where it keeps the item's loss from being judged a second time. So the
-job does not return to that state after its thread.
+So a function that succeeds goes through "claimed", "on_thread" and "returned". One that raises goes from "on_thread"
+back to "claimed". A suspect's job does so too, because "alone" matters only before the handler begins. There it tells
+the consumer that the item has already waited for its turn.
 
-A job can lose its claim in any state, so its fence records that separately (quorate/replicated/calls/fence.py).
+A job can lose its claim in any state, so its flag `is_over` records that separately.
 """
 
 from __future__ import annotations

@@ -1,8 +1,11 @@
 """`ClaimedJob`: an item of a queue, from when this process claims it until its claim ends.
 
-claims.py makes a job for each item that the store hands out, and a slot (consumers.py) takes it through the states in
-job_states.py. The job is also the fence of its handler (quorate/replicated/calls/fence.py): once the job is over, the
-handler's calls raise LeaseLost. From that base class it has `is_over`, and `end`, which sets it.
+A *claim* is a lease on one item. claims.py makes a job for each item that the store hands out, and the consumer takes
+it through the states in job_states.py.
+
+The job is also the *fence* of its handler, which keeps the handler from writing without the claim. The context variable
+`FENCE` has the job while the handler runs, and each commit checks that the claim's key still exists. From its base
+class, the job also has `end`, which sets `is_over`. After that, the handler's calls raise LeaseLost at once.
 
 Three texts name a job:
 
@@ -10,8 +13,8 @@ Three texts name a job:
 - Its `claim` is the token and the item's name, as in `TOKEN/NAME`. It is different for each attempt.
 - Its `item_id` is the same for all attempts, so it shows whether an earlier attempt still runs (overdue.py).
 
-The file also has `timed_runs`, the process's list of the running handlers that have a time limit, and two functions for
-a handler's errors.
+The file also has `timed_runs`, which lists the process's running handlers that have a time limit, `outside_time_limit`,
+which stops the clock of such a handler, and two functions for a handler's errors.
 """
 
 from __future__ import annotations
@@ -61,8 +64,8 @@ class TimedRuns:
         return job in self._items
 
     def clear(self) -> None:
-        """Begin anew. In a forked child, a thread of the parent may have held the lock."""
-        self._lock = original("_thread", "RLock")()
+        """Forget all jobs. The lock is new too, because in a forked child, a thread of the parent may have held it."""
+        self._lock = original("_thread", "RLock")()  # Real threads share it, so it must not be gevent's patched lock.
         self._items: dict[ClaimedJob, str] = {}
         """The id of the item that each job's handler is at. `_jobs` is the same the other way round."""
         self._jobs: dict[str, tuple[ClaimedJob, ...]] = {}
@@ -89,6 +92,7 @@ class TimedRuns:
                 self._leave(job, self._items.pop(job))
 
     def _place(self, job: ClaimedJob, item_id: str) -> None:
+        """List a job under this item, and no longer under its previous one. The caller holds the lock."""
         before = self._items.get(job)
         if before == item_id:
             return
@@ -114,7 +118,10 @@ class ClaimedJob(ClaimFence):
     """A claimed item in this process.
 
     prefix: The prefix of the keys of its queue's claimed items.
+    claim: `TOKEN/NAME`, which is the rest of the claim's key.
     value: The item as it is stored.
+
+    `Claims.accept` sets `queue` and `ttl_s` afterwards.
     """
 
     client: Client
@@ -128,17 +135,20 @@ class ClaimedJob(ClaimFence):
     logged_s = 0.0
     """How long the job had run when the log last warned that it is still running."""
     poison_flag = ""
-    """The key which says in the store that the job runs alone, if there may be such a key."""
+    """The key of the flag which records in the store that the job runs alone, or "" if there is no flag to remove."""
     hung_at = ""
     """Where its handler was when it timed out."""
     thread_id = 0
+    """The thread that runs its handler, whose stack `whereabouts` reads."""
     _span: Span | None = None
+    """The OpenTelemetry span of this attempt while that is open, if tracing is on."""
 
     def __init__(self, client: Client, prefix: str, claim: str, value: bytes) -> None:
         super().__init__(client, prefix + claim)
         self.claim, self.value = claim, value
         self.item_json = value
-        """The value as the class reads it, once it is decoded: without dropped fields, and with today's names."""
+        """The item's JSON. When the consumer decodes the item, it converts this to the present shape of the class:
+        without dropped fields, and with today's names."""
         self.token = claim.partition("/")[0]
         self.item_name = ItemName.of_claim(claim)
         """The item's name has its `place` in the queue, its number of `failures`, and whether its last claim `is_lost`.
@@ -150,7 +160,7 @@ class ClaimedJob(ClaimFence):
         self.item: Any = None
         """The value, once it is decoded."""
         self.renewed_at = monotonic()
-        """When the request was sent that has last begun the claim's TTL."""
+        """When the last answered request that took or renewed the claim was sent. The TTL counts from then."""
         self.ending: ClaimOutcome | None = None
         """How its claim is to end, such as "done" or "retry", once that is decided. The next request tells the store.
         """
@@ -173,6 +183,7 @@ class ClaimedJob(ClaimFence):
         if tracing.is_on():
             from transport.telemetry.spans import begin_job
 
+            # The id is "replicated/CLASS/INSTANCE/~queue/QUEUE/claimed/…".
             _, class_name, _instance, _, queue_name, _ = self.item_id.split("/", 5)
             self._span = context.run(begin_job, f"{class_name}.{queue_name}", self.item_name.failures + 1)
         return context
@@ -194,6 +205,7 @@ class ClaimedJob(ClaimFence):
         task = self.task
         awaited: Any = task.get_coro() if task else None
         calls = []
+        # A function, or a coroutine that blocks its loop, is on its thread's stack.
         if self.state == "on_thread" or getattr(awaited, "cr_running", False):
             if frame := sys._current_frames().get(self.thread_id):
                 calls = [*walk_stack(frame)]
@@ -209,7 +221,7 @@ class ClaimedJob(ClaimFence):
         return f"; it was in {', called by '.join(places)}" if places else ""
 
     def time_out(self) -> None:
-        """End it at its time limit. Any thread may call this."""
+        """End the job at its time limit, and note where its handler is. Any thread may call this."""
         self.hung_at = self.hung_at or self.whereabouts()
         self.note("time_out")
         self.end_span(TimeoutError())
@@ -226,7 +238,11 @@ class ClaimedJob(ClaimFence):
 
 @contextmanager
 def outside_time_limit() -> Iterator[None]:
-    """In a handler, stop the clock of `time_limit_s` for the length of the block."""
+    """In a handler, stop the clock of `time_limit_s` for the length of the block.
+
+    The backend for Django's tasks uses this while it waits for the cluster. The job's start moves along with its
+    deadline, because other code takes their difference as the time limit.
+    """
     job = FENCE.get()
     assert isinstance(job, ClaimedJob)
     deadline, job.deadline, stopped_at = job.deadline, inf, monotonic()
@@ -238,13 +254,16 @@ def outside_time_limit() -> Iterator[None]:
 
 
 def drop_frames(error: BaseException) -> None:
-    """Free a handler's variables now. They are in cycles with its error, and a full collection may be hours away."""
+    """Remove an error's tracebacks, to free the handler's variables now.
+
+    The error, its traceback and the frames refer to each other, and a full garbage collection may be hours away.
+    """
     for cause in causes_of(error):
         cause.__traceback__ = None
 
 
 def causes_of(error: BaseException) -> list[BaseException]:
-    """An error with all that it wraps or has followed."""
+    """An error with all errors that it leads to, through `__cause__`, `__context__` and exception groups."""
     found: dict[int, BaseException] = {}
     unseen: list[BaseException | None] = [error]
     while unseen:

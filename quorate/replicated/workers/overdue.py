@@ -1,10 +1,14 @@
 """Bounds the load of handlers that run on beyond their time limit, since Python cannot end a function.
 
-Such a handler is *overdue*. It may only be slow, and then more work would make things worse. So its item's retry waits
-in this process, and it may keep its slot. After `HUNG_LIMITS` limits it counts as *hung*, and nothing waits for it.
+Such a handler is *overdue*. Its attempt has failed, but its thread still works. It goes through two phases:
 
-A handler is listed in `timed_runs` (jobs.py) for as long as it really runs. An earlier attempt at an item that is still
-listed there is a *copy* of the new attempt.
+1. At first, it may only be slow, and more work would make things worse (`may_end`). So this process does not run its
+   item again, and if there are many such handlers, they take up the consumer's *slots*, of which it has `concurrency`.
+2. After HUNG_LIMITS times its time limit, it counts as *hung*. It then takes up no slot, and its item may run again.
+   COPIES_MAX and HUNG_MAX keep the hung threads from piling up.
+
+A job with a time limit is listed in the process's `timed_runs` for as long as its handler really runs. An earlier
+attempt at an item that is still listed there is a *copy* of the new attempt.
 """
 
 from __future__ import annotations
@@ -31,6 +35,7 @@ class OverdueHandlers:
     def __init__(self, queue: str, concurrency: int) -> None:
         self._queue, self._concurrency = queue, concurrency
         self._jobs: list[ClaimedJob] = []
+        """The jobs that have passed their time limit. `is_full` drops those whose handlers have ended since."""
         self._was_full = False
 
     def add(self, job: ClaimedJob) -> None:
@@ -45,7 +50,7 @@ class OverdueHandlers:
         return max(0, sum(map(may_end, self._jobs)) - self._concurrency) if self._jobs else 0
 
     def is_full(self) -> bool:
-        """Whether so many hang that the consumer must take no items. It logs when that begins."""
+        """Whether so many handlers hang that the consumer must take no items. This logs an error when that begins."""
         if not self._jobs:
             return False
         self._jobs = [job for job in self._jobs if job in timed_runs]
@@ -68,7 +73,11 @@ def copies_of(job: ClaimedJob) -> list[ClaimedJob]:
 
 
 def is_other_job_of_key(run: ClaimedJob, job: ClaimedJob) -> bool:
-    """Whether one of a job's copies only shares its key, and is no attempt at the same item."""
+    """Whether `run`, one of the job's copies, is for another item that was appended with the same `key=`.
+
+    Such items have the same `item_id`, but each has its own `place` in the queue. A copy with a different `item_id` is
+    a command that began with another item, and has since moved on to this one in the same commit.
+    """
     return run.item_id == job.item_id and run.item_name.place != job.item_name.place
 
 

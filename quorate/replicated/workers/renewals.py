@@ -1,6 +1,8 @@
-"""Keeps a consumer's claims from running out. A short job ends before its claim needs a renewal.
+"""Keeps a consumer's claims, which are its leases on items, from running out.
 
-Every renewal is a `_Renewal`. The client's loop sends it if it can. Otherwise a thread does, over a spare client:
+Several times in each TTL, a *round* renews the claims that are older than one interval between rounds. So a short job
+ends without a renewal. Normally the client's loop does that (`Renewer.run`). Otherwise a thread does, over a spare
+client:
 
 - While the program blocks the loop, the `Watchdog` does it for all consumers of that client.
 - After the client was closed, `Renewer.run_after_close` does it for the functions that still run.
@@ -10,7 +12,8 @@ jobs that run for very long.
 
 These fields of a job (jobs.py) say how far it has come:
 
-- `is_over`: Its handler can commit nothing more, because it has finished, timed out, lost its item or been cut off.
+- `is_over`: Its handler can commit nothing more, because it has finished, timed out, lost its item or been cut off by
+  a stop. `job.end()` sets this, and `job.cancel()` also cancels a coroutine.
 - `ending`: What the store is to be told, such as "done" or "retry". It is None until that is decided.
 - `state`: For a plain function, it is "on_thread" while that runs, and "returned" once it has succeeded.
 - `task`: The task of a running coroutine. A plain function has none, and cannot be cancelled.
@@ -55,7 +58,11 @@ LONG_S: Final = 60.0
 
 
 class _Renewal:
-    """One request that renews jobs of one queue and TTL. It is made just before it is sent."""
+    """One request that renews jobs of one queue and TTL.
+
+    Make it just before you send it, because the new TTL counts from `sent_at`. The store's own count begins later, so
+    this errs on the safe side.
+    """
 
     def __init__(self, queue: str, ttl_s: float, jobs: list[ClaimedJob]) -> None:
         self.jobs = jobs
@@ -80,9 +87,13 @@ class Renewer:
         self._claims = claims
         self.interval_s = claims.renew_every_s
         self._loop_ran_at = monotonic()
+        """When the loop last began a round. The watchdog can tell by it whether the loop is blocked."""
 
     def is_fresh(self, job: ClaimedJob) -> bool:
-        """Whether a job needs no renewal before it begins. Any thread may call this."""
+        """Whether a job can begin without a renewal: half of its TTL is left, and it is not due a longer one.
+
+        Any thread may call this.
+        """
         claims = self._claims
         return monotonic() <= job.renewed_at + claims.ttl_s / 2 and job.item_name.place not in claims.longer_ttls_s
 
@@ -100,7 +111,7 @@ class Renewer:
         groups: dict[tuple[float, str], list[ClaimedJob]] = defaultdict(list)
         for job in jobs:
             groups[job.ttl_s, job.queue].append(job)
-        for (ttl_s, queue), alike in sorted(groups.items()):
+        for (ttl_s, queue), alike in sorted(groups.items()):  # The shortest TTL is the most urgent.
             for first in range(0, len(alike), CLAIMS_MAX):
                 yield _Renewal(queue, ttl_s, alike[first : first + CLAIMS_MAX])
 
@@ -115,7 +126,7 @@ class Renewer:
     # --- on the client's loop -----------------------------------------------------------------------------------------
 
     async def may_begin(self, job: ClaimedJob) -> bool:
-        """Whether a job still has its claim. That is renewed first if the job was held up, or needs a longer TTL."""
+        """Whether a job that is about to begin still has its claim. Unless the job `is_fresh`, this renews it first."""
         if not self.is_fresh(job):
             job.ttl_s = self._claims.longer_ttls_s.pop(job.item_name.place, job.ttl_s)
             renewal = _Renewal(job.queue, job.ttl_s, [job])
@@ -135,17 +146,20 @@ class Renewer:
                 self._cancel_expired_tasks()
 
     async def _renew_on_loop(self) -> None:
-        """The requests go out together, so that the queue of one instance does not delay or fail the others."""
+        """Do one round, and raise its first error.
+
+        The requests go out together, so that the queue of one instance does not delay or fail the others.
+        """
         renewals = self._renewals(self._unrenewed_for(self.interval_s))
         for error in await asyncio.gather(*map(self._renew, renewals), return_exceptions=True):
             if error:
                 raise error
 
     async def _renew(self, renewal: _Renewal) -> None:
-        """Send a renewal, and wait for its answer until about the consumer's `ttl_s` after its oldest claim's renewal.
+        """Send a renewal, and wait for the answer until its oldest claim would run out, but at least RESEND_MAX_S.
 
-        A job's longer TTL must not lengthen this wait. The next round begins only when all requests of this one have
-        ended, so the consumer's other claims would run out meanwhile.
+        We reckon with the consumer's `ttl_s` even if these jobs have a longer one. The next round begins only when all
+        requests of this one have ended, so the consumer's other claims would run out during a longer wait.
         """
         wait_until = min(job.renewed_at for job in renewal.jobs) + self._claims.ttl_s
         timeout_s = max(RESEND_MAX_S, wait_until - renewal.sent_at)
@@ -153,7 +167,8 @@ class Renewer:
 
     def _cancel_expired_tasks(self) -> None:
         """After a failed renewal, cancel the coroutines whose claims have run out by this process's clock."""
-        # Others may have these items by now. A function runs on anyway, and its claim may outlast an outage.
+        # Other consumers may have these items by now. A plain function is left alone, because it would run on anyway,
+        # and its claim may turn out to have survived the outage.
         for job in self._claims.jobs():
             if job.task and monotonic() >= job.renewed_at + job.ttl_s:
                 job.cancel()
@@ -161,7 +176,7 @@ class Renewer:
     # --- on a thread --------------------------------------------------------------------------------------------------
 
     def is_loop_late(self) -> bool:
-        """Whether there are claims, and the loop has missed a round of renewals."""
+        """Whether the consumer has or awaits items, and the loop has missed a round of renewals."""
         return bool(self._claims.tokens) and monotonic() > self._loop_ran_at + 2 * self.interval_s
 
     def renew_on_thread(self, spare: SyncClient) -> None:
@@ -171,15 +186,15 @@ class Renewer:
         for job in claims.jobs():
             if not job.ending and monotonic() >= job.deadline:
                 job.time_out()
-        # A token without a job may have got an item, in an answer that the blocked loop has yet to read. The store also
-        # renews a claim by its token alone.
+        # The consumer asks for each item with a random token, and `claims.tokens` has None for it until the answer is
+        # read. The blocked loop may have such an answer waiting. So we renew by the token alone, as the store allows.
         unread: dict[str, list[str]] = defaultdict(list)
         for token, queue in claims.queue_of.copy().items():
             # The default is for a token that the loop has forgotten since the copy was made.
             has_no_job_yet = claims.tokens.get(token, "forgotten") is None
             if has_no_job_yet:
                 unread[queue].append(token)
-        with suppress(ClientError):
+        with suppress(ClientError):  # The caller's next round tries again.
             for renewal in self._renewals(self._unrenewed_for(0)):
                 with suppress(Conflict):  # Its instance is being deleted.
                     renewal.apply(_send(spare, renewal.request))
@@ -189,13 +204,15 @@ class Renewer:
     def run_after_close(self, spare: SyncClient, ended: Future[None]) -> None:
         """Keep the claims of functions that still run, and end each when its function returns.
 
-        ended: The interpreter's exit waits for this future, so that the remaining items are given back first.
+        When the process begins to exit, this gives back the items of the functions that are still running.
+
+        ended: The exit waits for this future, which is done once no claim is left.
         """
         try:
             while jobs := self._claims.jobs():
                 for job in jobs:
-                    # The job has lost its item, or has passed its time limit. In that case its claim is left to run
-                    # out, which counts as a failure.
+                    # A job is over if `_end_claim` has dealt with it, if it has lost its item, or if it has passed its
+                    # time limit. In the last case, its claim is left to run out, which counts as a failure.
                     if job.is_over:
                         self._claims.forget(job.token)
                     elif is_exiting() or job.state != "on_thread":
@@ -216,9 +233,8 @@ class Renewer:
         job.end()
         ending = ClaimOutcome(job.claim, "done" if job.state == "returned" else "give_back")
         with suppress(ClientError):
-            # A job that runs alone may have a key that says so. If that outlasted the claim, it would count as proof
-            # that the item has killed its process (claims.py). `comparison` is true only while the job still has its
-            # claim.
+            # The poison flag is a key which says that the job runs alone. If it outlasted the claim, it would count as
+            # proof that the item has killed its process. `comparison` holds only while the job has its claim.
             if job.poison_flag:
                 spare.kv.txn([job.comparison], [Delete(job.poison_flag)])
             _send(spare, self._claims.request(job.queue, endings=[ending]))
@@ -233,16 +249,16 @@ class Watchdog:
         self._has_changed = threading.Event()
 
     def add(self, renewer: Renewer) -> None:
-        """The thread starts with the first consumer."""
+        """Watch over a consumer. The first one starts the thread."""
         if not self._renewers:
-            # A thread that is about to end keeps its own empty set.
+            # An earlier thread may not have ended yet. It must still see its set empty, so this thread gets a new one.
             self._renewers, self._has_changed = {renewer}, threading.Event()
             threading.Thread(target=self._watch, args=(self._renewers, self._has_changed), daemon=True).start()
         self._renewers.add(renewer)
         self._has_changed.set()
 
     def discard(self, renewer: Renewer) -> None:
-        """The thread and its spare client end with the last consumer."""
+        """Stop watching over a consumer. After the last one, the thread ends and closes its spare client."""
         if renewer in self._renewers:
             self._renewers.remove(renewer)
             self._has_changed.set()

@@ -2,13 +2,14 @@
 
 `Shutdown.run` goes through these steps:
 
-1. It gives back the items that have not begun, so that other consumers can take them at once.
+1. It gives back the claimed items that no task is handling, so that other consumers can take them at once.
 2. It waits for the running jobs until their time is over.
-3. It cancels the coroutines and fences the commands. A plain function cannot be interrupted, so it keeps its item, or
-   else that item would run twice at once. The program may go on meanwhile.
-4. When the client or the process ends, it gives back what is left. If the process lives on with such a function, a
-   thread keeps renewing its claim over a second client (renewals.py). That is not possible with `hosted()`, whose
-   server may end with its client, nor with a store in memory, so there the item goes back too.
+3. It cancels the coroutines, and makes the commands' further calls fail. A plain function cannot be interrupted, so it
+   keeps its item, or else that item would run twice at once. The program may go on meanwhile.
+4. Once those functions have returned, or the client or the process ends, it gives back what is left. If only the client
+   ends, a function that still runs keeps its item, and a thread renews its claim over a second client. That is not
+   possible with `hosted()`, whose server may end with its client, nor with a store in memory, so there the item goes
+   back too.
 
 To *cut* a job is to end it before it has finished. Normally that costs its item nothing. But a web server *recycles*
 its workers regularly, so a job that takes longer than a worker lives would begin again for ever. There, a cut counts as
@@ -56,12 +57,16 @@ class Shutdown:
     """The consumer's other tasks, such as the one that takes new items."""
 
     async def abort(self) -> None:
-        """Give all items back without waiting for their jobs."""
+        """Give all items back without waiting for their jobs, because the consumer's own task has been cancelled."""
         self._cut(self._claims.jobs())
         await self._give_back_all_but([])
 
     async def run(self, taking: list[str]) -> None:
-        """Wait for the running jobs, and give the rest back. taking: the tokens of a request that was cancelled."""
+        """Wait for the running jobs, and give the rest back.
+
+        taking: The tokens of a request for new items that the stop has cancelled. The store may have handed out items
+            for them, and takes those back by their tokens alone.
+        """
         stop, claims = self._stop, self._claims
         # Step 1. A parked job has a claim, but is not running.
         idle = [*taking, *(job.token for job in claims.jobs() if job.state == "parked")]
@@ -72,7 +77,7 @@ class Shutdown:
             if left_s <= 0:
                 break
             await asyncio.wait(self._slots, timeout=min(left_s, POLL_S))
-        stop.is_waiting = False
+        stop.is_waiting = False  # The process's other consumers read this, in `is_last_call` below.
 
         # Step 3. `running_on` has the plain functions, which keep their items. A command can be cut even on a thread,
         # because it cannot commit without its claim.
@@ -87,7 +92,8 @@ class Shutdown:
             # Let the program's `stop` return. If the client is being closed, step 4 follows at once anyway.
             if not stop.is_closing:
                 stop.release()
-        # Keep their claims until they return, or until the client or the process is about to end.
+        # Keep the functions' claims until they return or the client is being closed. If the process is ending, keep
+        # them only while another consumer still waits for its jobs, because the process lives that long anyway.
         while running_on and self._slots and not stop.is_last_call():
             await asyncio.wait(self._slots, timeout=POLL_S)
 
@@ -98,16 +104,18 @@ class Shutdown:
         self._cut([job for job in claims.jobs() if job not in running_on])
         await self._give_back_all_but(running_on)
         if running_on:
-            # The interpreter's exit has to wait until that thread has given the items back.
+            # A thread takes over these claims. The interpreter's exit has to wait until it has given the items back.
             hold_exit(ended := make_future())
             self._executor.start_thread(
                 partial(self._renewer.run_after_close, second_client(self._claims.client), ended)
             )
         elif not stop.is_hurried:
-            # Let the cancelled coroutines finish their cleanup, for a limited time. A hurried close has none.
+            # Let the cancelled coroutines finish their cleanup, for a limited time. A stop is hurried if the client's
+            # `close` was cancelled or would block the jobs, and then it must not wait.
             await self._executor.wait_for_tasks(min(claims.ttl_s, stop.cleanup_s()))
 
     def _has_last_attempt(self) -> bool:
+        """Whether a failure would dead-letter one of the items. A recycled worker then waits longer before it cuts."""
         return any(map(self._retries.is_last, self._claims.jobs()))
 
     def _functions(self) -> list[ClaimedJob]:
@@ -135,10 +143,16 @@ class Shutdown:
         for task in (*self._slots, *self._chores):
             task.cancel()
         if self._claims.client.is_open:
+            # Let the cancelled coroutines end before others get their items. `cleanup_s` is the time that the grace
+            # period of `quorate run` leaves for this method, and half of it is kept for the request.
             await self._executor.wait_for_tasks(min(_CANCEL_S, self._stop.cleanup_s() / 2))
             tokens = [token for token, job in self._claims.tokens.items() if job not in running_on]
             await self._claims.give_back(tokens, self._request_s())
 
     def _request_s(self) -> float:
-        """The timeout for giving items back. It fits into the grace period, but always leaves a request a chance."""
+        """The timeout for giving items back.
+
+        It is the client's own timeout, shortened to fit into the grace period. But even at the end of that, a request
+        gets `_CANCEL_S`, so that it has a chance.
+        """
         return min(timeout_of(self._claims.client), max(_CANCEL_S, self._stop.cleanup_s()))

@@ -1,11 +1,18 @@
 """`singleton`, which runs a function in one process of all, and in another when that one dies.
 
-A task on the client's loop waits for a lock.  While it holds the lock the function runs, with the lock as the fence of
-its commands (quorate/replicated/calls/fence.py).
+The program's function is the *work*. In each process, the task `_contend` on the client's loop waits for a lock. Each
+time it gets the lock, it starts a `_WorkThread`, which calls the work. Even a coroutine gets such a thread, which then
+waits for it. Meanwhile the task keeps the lock, and waits in `_supervise` for one of these:
 
-The task is `_contend`. Each time it gets the lock, it starts a `_WorkThread`, which calls the work and waits for it.
-`_supervise` holds the lock until the work fails, the lock is lost, or the singleton stops. The last two arrive as a
-cancellation. Work that simply returns does not end that wait, so no other process starts it again.
+- The work raises. The task releases the lock, and queues for it again.
+- The lock is lost, which cancels the body of its `async with`. The task waits for the work to end, and queues again.
+- The singleton stops, which cancels the task.
+
+Work that simply returns does not end that wait, so no other process starts it again.
+
+A process may lose its lock without noticing. So the work runs with a `Fence` in the context variable `FENCE`, which
+makes each of its commits check the lock. After `fence.end()`, the fence `is_over`, and the work's calls raise LeaseLost
+at once.
 """
 
 from __future__ import annotations
@@ -41,9 +48,10 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 RESTART_S: Final = 1.0
+"""The pause before a process queues for the lock again, so that work which fails at once does not spin."""
 
 _ENDINGS: Final = (LeaseLost, Unreachable, CancelledError, asyncio.CancelledError)
-"""How work usually ends when this process loses or gives up the lock."""
+"""The errors with which work usually ends when this process loses or gives up the lock. They are then not logged."""
 
 _log = logger("quorate.singleton", with_error_texts)
 
@@ -87,13 +95,13 @@ class singleton(BackgroundTask):  # noqa: N801 - it is used like a function, as 
         self._ttl_s = ttl_s
 
     async def __aexit__(self, *_: object) -> None:
-        client, stopping = self._owner, super().__aexit__()
+        client, stop_coroutine = self._owner, super().__aexit__()
         if isinstance(client, Client) and loop_of(client) is asyncio.get_running_loop():
-            # The caller may be cancelled, and close the client next. So the stop runs as a task that survives this, and
-            # for which `close` waits a moment, so that the lock is released.
-            await outcome(release(client, stopping))
+            # The caller may be cancelled here, and then close the client before the lock is released. So `release` runs
+            # the stop as a task for which `close` waits a moment, and `outcome` awaits it without ever cancelling it.
+            await outcome(release(client, stop_coroutine))
         else:
-            await stopping
+            await stop_coroutine
 
     def stop(self) -> None:
         """Stop the work, wait up to `ttl_s` seconds for it to finish, and release the lock."""
@@ -135,6 +143,7 @@ class singleton(BackgroundTask):  # noqa: N801 - it is used like a function, as 
         return fence.around(function)
 
     def _submit(self, client: Client, home: asyncio.AbstractEventLoop | None, stopping: asyncio.Event) -> Future[None]:
+        # Only here, in the program's thread, can we tell whether the work needs a thread or a greenlet of gevent.
         self._start_thread = thread_starter()
         return submit(client, partial(self._serve, client, home, stopping))
 
@@ -145,7 +154,10 @@ class singleton(BackgroundTask):  # noqa: N801 - it is used like a function, as 
             contending.cancel()
 
     async def _contend(self, client: Client, home: asyncio.AbstractEventLoop | None) -> None:
-        """Wait for the lock, and run the work while holding it. After a failure or a loss, queue for it again."""
+        """Wait for the lock, and run the work while holding it. After a failure or a loss, queue for it again.
+
+        home: The program's loop, on which a coroutine runs, or None if the program has none.
+        """
         holder = f"{socket.gethostname()}:{os.getpid()}"
         task = asyncio.current_task()
         assert task is not None
@@ -162,15 +174,20 @@ class singleton(BackgroundTask):  # noqa: N801 - it is used like a function, as 
                 # A new cluster that is still forming is no reason for a warning.
                 if not awaits_founders(client, error) and client.is_open:
                     _log.warning("singleton %r does not hold its lock, and will try again: %s", self._name, error)
+            # If the lock was lost just as the singleton stopped, the block has raised LeaseLost, and not the stop's
+            # CancelledError. The stop must still end this loop.
             if task.cancelling():
-                return  # a lease that was lost at the same time has hidden the cancellation
+                return
             if run is not None:
                 # A function cannot be interrupted, and must not run twice in one process.
                 await run.has_ended.wait()
             await asyncio.sleep(RESTART_S)
 
     async def _supervise(self, client: Client, run: _WorkThread) -> None:
-        """Wait until the work fails or has to end.  The lock is kept while the work cleans up."""
+        """Wait until the work fails or this task is cancelled. Then end the work, and give it up to `ttl_s` to finish.
+
+        The caller releases the lock only afterwards, so that no other process begins while the work cleans up.
+        """
         try:
             await run.has_failed.wait()
         finally:
@@ -185,13 +202,15 @@ class _WorkThread:
 
     def __init__(self, fence: Fence) -> None:
         self.has_ended = asyncio.Event()
+        """Is set on the client's loop when the work has returned or raised."""
         self.has_failed = asyncio.Event()
+        """Is set too if the work has raised."""
         self._fence = fence
         self._loop = asyncio.get_running_loop()
         self._task: asyncio.Task[object] | None = None
 
     def cancel(self) -> None:
-        """Refuse its further calls, and cancel it if it is a coroutine."""
+        """Refuse the work's further calls, and cancel the work if it is a coroutine."""
         self._fence.end()
         if self._task is not None:
             call_soon(self._task.get_loop(), self._task.cancel)
@@ -203,7 +222,7 @@ class _WorkThread:
         """
         FENCE.set(self._fence)
         try:
-            # This also drops Django's dead database connections, if the program uses Django.
+            # The two `..._as_request` functions also drop Django's dead database connections, if it is in use.
             result = call_as_request(work)
             if inspect.isawaitable(result):
                 rest = await_as_request(partial(self._await, result))
@@ -219,13 +238,15 @@ class _WorkThread:
             call_soon(self._loop, self.has_ended.set)
 
     async def _await(self, work: Awaitable[object]) -> None:
+        """Run the work's coroutine as a task that `cancel` can reach."""
         self._task = asyncio.ensure_future(work)
-        if self._fence.is_over:
+        if self._fence.is_over:  # `cancel` has come before there was a task.
             self._task.cancel()
         await self._task
 
 
 def _own_fence(name: str) -> Fence:
+    """The fence of the singleton whose work is calling. A `ClaimFence` belongs to a consumer's job instead."""
     fence = FENCE.get()
     if fence is None or isinstance(fence, ClaimFence):
         raise RuntimeError(

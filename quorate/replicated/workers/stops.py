@@ -1,12 +1,28 @@
 """When a consumer stops, and how long its jobs may then go on. shutdown.py then deals with those jobs.
 
-A consumer stops when the program says so, when its client is closed, when the interpreter exits, at a SIGTERM that has
-no handler, and just before `quorate run` kills the process. The functions at the end of this file are the hooks for
-those events. The module knows all consumers of the process, since they share the time that the process has left.
+A consumer stops when one of these sets its event `asked`:
+
+- the program, when it leaves the `with` block or calls `stop`
+- the close of its client (`_close` and `_close_blocking`)
+- the interpreter's exit (`_exit`), or a SIGTERM that has no handler (`_terminate`)
+- the command `quorate run`, or `run` for short. When that is told to stop, it announces a *grace period*, after which
+  it kills the process. There is no hook for this. `until_stop` polls for the announcement, and sets the event shortly
+  before the kill. But if any consumer stops during the grace period, all others stop with it (`_check_grace`).
+
+The module knows all consumers of the process, since they share the time that the process has left. A `ConsumerStop`
+goes through these phases:
+
+1. The consumer runs, and waits in `until_asked`. If `run` begins to stop, that only sets `is_announced`.
+2. The stop is asked for. `until_asked` starts the clock, and finds out whether the worker `is_recycled`. If a close has
+   asked, `is_closing` is set, and perhaps `is_hurried`.
+3. The consumer `is_waiting` for its jobs, for as long as `left_s` allows.
+4. The future `released` is done, so the program's `stop` returns.
+5. The future `ended` is done, because the consumer's task has ended. Normally that is what releases the program. But a
+   plain function cannot be interrupted, so if one runs on, the program is released first.
 
 Unless the program has passed `stop_s`, the jobs get:
 
-- the rest of the *grace period* if `run` is stopping, apart from a reserve for giving items back
+- the rest of the grace period if `run` is stopping, apart from a reserve for giving items back
 - RECYCLED_S in a worker that its web server *recycles*, because the worker has served its limit of requests
 - STOP_S otherwise
 
@@ -40,16 +56,17 @@ from transport.system.grace import grace_left_s
 from transport.system.threads import before_pools_end
 
 STOP_S: Final = 8.0
-"""How long jobs go on where no grace is known. `docker stop` kills after 10 s."""
+"""How long jobs go on if no grace period is known. It is below the 10 s after which `docker stop` kills."""
 RECYCLED_S: Final = 2.0
 """How long jobs go on in a worker that is recycled. It is short, because the next worker starts only afterwards."""
 _RESERVE_S: Final = 2.0
-"""The end of the grace, up to a third of it, is kept to give items back and to let the program end."""
+"""Jobs end so long before the kill, but this *reserve* is at most a third of the remaining time. Its first half is for
+giving items back, and its second half is for the program to end."""
 _IN_A_ROW_S: Final = 0.25
 """A stop that follows another so soon, as in nested blocks, has only the rest of that one's time."""
 
 _stops: dict[ConsumerStop, None] = {}
-"""The stops of all consumers that have not ended."""
+"""The stops of all consumers that have not ended, as an ordered set. A forked child inherits its parent's."""
 _holding: dict[Future[None], int] = {}
 """The work for which the interpreter's exit waits besides the consumers, each with the id of its process."""
 _exiting_pid = 0
@@ -75,9 +92,10 @@ class ConsumerStop:
         self.client, self.loop, self.blocks_jobs = client, loop, blocks_jobs
         self.pid = os.getpid()
         self.released: Future[None] = make_future()
-        """What `consume.stop` waits for. An interrupt cancels it, which ends the jobs' time."""
+        """What `consume.stop` waits for. If that wait is interrupted, as by Ctrl-C, this future is cancelled, and the
+        jobs get no more time."""
         self.ended: Future[None]
-        """Done once the consumer has no claim left."""
+        """The future of the consumer's task, which `register` sets."""
         self.is_closing = False
         """Whether the consumer stops because its client is being closed."""
         self.is_hurried = False
@@ -87,30 +105,31 @@ class ConsumerStop:
         self.is_recycled = False
         """Whether the consumer stops because its web server is replacing this worker."""
         self.is_announced = grace_left_s() is not None
-        """Whether `run` has begun to stop. The consumer then goes on, but takes fewer items (draining.py).
-
-        `_killed_at` records the same event, but is set only once some consumer of the process is really stopping.
-        """
+        """Whether `run` has begun to stop. The consumer goes on, but leaves new items to other processes if it can."""
         self._asked, self._stop_s = asked, stop_s
         self._made_at, self._began_at = monotonic(), inf
         """When the consumer was started, and when its jobs' time began to run, which is inf before its stop."""
         self._previous = -inf, -inf
         """When the latest stop of another consumer began and ended."""
         self._killed_at, self._reserve_s = inf, 0.0
-        """When `run` will kill the process, or inf if it is not stopping, and how long before that the jobs end."""
+        """When `run` will kill the process, and how long before that the jobs end.
+
+        `_killed_at` stays inf even after `is_announced`, until some consumer stops and calls `_check_grace`.
+        """
 
     def register(self, ended: Future[None]) -> None:
-        """Stop with the client and with the process. Call it in the program's thread."""
+        """Install the hooks that stop the consumer with its client and its process. Call it in the program's thread."""
         self.ended = ended
         _stops[self] = None
         # A SIGTERM without a handler would end the process at once. Have it wait for the consumers.
         delay_sigterm(_terminate)
         ended.add_done_callback(self._forget)
         before_close(self.client, _close_blocking if isinstance(self.client, SyncClient) else _close)
-        # At the exit, stop before Python shuts its thread pools down. Jobs may need those, if only to resolve a host
-        # name.
+        # `_exit` is registered twice. This hook runs before Python shuts its thread pools down, which jobs may need, if
+        # only to resolve a host name. But it does nothing if the program's other threads outlive its main thread.
         before_pools_end(_exit)
-        # The last to register runs first, and jobs need all that was set up before their consumer.
+        # In that case `atexit` stops the consumers, after those threads. We register anew because the latest hook runs
+        # first, and the jobs may need whatever the earlier hooks would tear down.
         atexit.unregister(_exit)
         atexit.register(_exit)
 
@@ -128,8 +147,10 @@ class ConsumerStop:
         await until_stop(self._asked, self._announce)
         previous_began_at, previous_ended_at = self._previous
         now = monotonic()
-        self._began_at = previous_began_at if now < previous_ended_at + _IN_A_ROW_S else now
+        is_in_a_row = now < previous_ended_at + _IN_A_ROW_S
+        self._began_at = previous_began_at if is_in_a_row else now
         self._check_grace()
+        # If `run` is stopping, no worker will follow this one, so it does not count as recycled.
         self.is_recycled = self._killed_at == inf and _has_served_its_requests()
 
     def _announce(self) -> None:
@@ -140,9 +161,11 @@ class ConsumerStop:
         if self.released.done():
             return
         times = self._began_at, monotonic()
-        # Only a consumer that was already running when this stop began can share its time.
+        has_begun = self._began_at < inf  # A consumer that fails or is cancelled ends without a stop.
         for other in _running():
-            if other._made_at <= self._began_at < inf:
+            # A consumer that was started during this stop is not nested with this one, so it keeps its full time.
+            was_running = other._made_at <= self._began_at
+            if was_running and has_begun:
                 other._previous = times
         with suppress(InvalidStateError):  # it has just been cancelled
             if error:
@@ -151,7 +174,10 @@ class ConsumerStop:
                 self.released.set_result(None)
 
     def left_s(self, *, has_last_attempt: bool) -> float:
-        """How much longer jobs may go on. Ask again soon: `run` may begin to stop after the consumer."""
+        """How much longer jobs may go on. Ask again soon, because `run` may begin to stop in the meantime.
+
+        has_last_attempt: Whether one more failure would dead-letter one of the consumer's items.
+        """
         self._check_grace()
         if self.is_hurried or self.released.cancelled():
             return 0
@@ -159,14 +185,17 @@ class ConsumerStop:
             stop_s = self._stop_s
         elif self._killed_at < inf:
             stop_s = inf  # Only the grace period limits them.
-        elif self.is_recycled and not has_last_attempt:  # Cutting a last attempt would dead-letter its item.
+        elif self.is_recycled and not has_last_attempt:  # In a recycled worker, an unfinished job counts as failed.
             stop_s = RECYCLED_S
         else:
             stop_s = STOP_S
         return min(self._began_at + stop_s, self._killed_at - self._reserve_s) - monotonic()
 
     def cleanup_s(self) -> float:
-        """How much longer a request or a cancelled coroutine may hold up the program."""
+        """How much longer a request or a cancelled coroutine may hold up the program; inf unless `run` is stopping.
+
+        They get only the first half of the reserve, so that the program can still end before it is killed.
+        """
         return max(0, self._killed_at - self._reserve_s / 2 - monotonic())
 
     def ends_process(self) -> bool:
@@ -177,7 +206,8 @@ class ConsumerStop:
     def is_last_call(self) -> bool:
         """Whether this is the consumer's last chance to give its items back.
 
-        That is so if its client is being closed, or if the process is ending and no consumer waits for jobs any more.
+        A process that is ending lives on while any consumer waits for jobs, so the last chance comes when none does.
+        In any other process, it comes when the client is being closed.
         """
         if self.ends_process():
             return not any(other.is_waiting for other in _running())
@@ -190,7 +220,8 @@ class ConsumerStop:
         left_s = grace_left_s()
         if left_s is None:
             return
-        # The others would go on taking jobs until their turn came, and have no time left for them.
+        # A program stops its consumers one after another. The later ones would go on taking jobs meanwhile, and then
+        # have no time left for them.
         for stop in (self, *_running()):
             stop._reserve_s, stop._killed_at = _reserve_of(left_s), monotonic() + left_s
             stop.is_recycled = False
@@ -208,7 +239,10 @@ def _reserve_of(left_s: float) -> float:
 
 
 def _has_served_its_requests() -> bool:
-    """Whether this worker has reached its limit of requests. The object that counts them also handles SIGTERM."""
+    """Whether this process is a worker of gunicorn or uvicorn that has reached its limit of requests.
+
+    Both count the requests in an object whose method handles SIGTERM, so we find that object through the handler.
+    """
     worker: Any = getattr(signal.getsignal(signal.SIGTERM), "__self__", None)
     with suppress(AttributeError, TypeError):  # gunicorn
         return bool(worker.nr >= worker.max_requests)
@@ -235,6 +269,7 @@ def release_sigterm() -> None:
 
 
 def _running() -> list[ConsumerStop]:
+    """The stops of the consumers that can still act: those of this process whose loops are open."""
     pid = os.getpid()
     return [stop for stop in _stops.copy() if stop.pid == pid and not stop.loop.is_closed()]
 
@@ -254,7 +289,8 @@ async def _close(client: AnyClient) -> None:
     try:
         await asyncio.shield(asyncio.gather(*map(asyncio.wrap_future, _ask_to_close(client)), return_exceptions=True))
     except asyncio.CancelledError:
-        # That ends the jobs' time, but their items must still go back.
+        # The close was cancelled, so the jobs get no more time. But their items must still go back, so we have the
+        # client wait a moment for that before it disconnects.
         for ended in _ask_to_close(client, is_hurried=True):
             finish_before_close(client, ended)
         raise
@@ -263,9 +299,9 @@ async def _close(client: AnyClient) -> None:
 
 def _close_blocking(client: AnyClient) -> None:
     """The hook for closing a SyncClient. It blocks until the client's consumers have ended."""
-    # A thread holds the loop's lock while it begins a call. If this thread holds it, the close comes from a signal's
-    # handler that has interrupted such a call. The loop cannot run until the handler returns, so waiting would hang.
-    # The consumers then get no orderly stop here.
+    # A SyncClient's loop is an `EnteredLoop`, whose lock a thread holds while it begins a call. If this thread holds
+    # it, the close comes from a signal's handler that has interrupted such a call. The loop cannot run until the
+    # handler returns, so waiting would hang. The consumers then get no orderly stop here.
     if not any(isinstance(stop.loop, EnteredLoop) and stop.loop.is_held() for stop in _running()):
         _wait_for_all(_ask_to_close(client))
         release_sigterm()
@@ -282,7 +318,7 @@ def _ask_to_exit() -> list[Future[None]]:
     """Stop all consumers because the process is ending, and return the futures that it has to wait for."""
     global _exiting_pid  # noqa: PLW0603 - a fact of the process
     _exiting_pid = os.getpid()
-    stops = [stop for stop in _running() if stop.loop.is_running()]
+    stops = [stop for stop in _running() if stop.loop.is_running()]  # On a stopped loop, a consumer would never end.
     for stop in stops:
         stop.ask()
     holding = [future for future, pid in _holding.copy().items() if pid == _exiting_pid]
@@ -296,7 +332,8 @@ def _exit() -> None:
 def _terminate() -> bool:
     """The hook for SIGTERM. It stops all consumers, and returns whether the process has to wait for them.
 
-    In that case, the signal is sent again when the last one has ended.
+    A signal's handler cannot wait itself, because it may have interrupted the consumers' loop. So the signal is sent
+    again when the last consumer has ended. This hook then returns False, and the signal ends the process.
     """
 
     def send_again(_: object) -> None:

@@ -1,29 +1,31 @@
 """When a schedule appends. This is a pure core, which turns the stored records and the time into a commit.
 
-    replicated/NAME/INSTANCE/~schedule/QUEUE/DIGEST         the last due time, or the first start, in seconds since 1970
-    replicated/NAME/INSTANCE/~schedule/QUEUE/DIGEST.last    the `LastRun` of an item, whichever schedule has appended it
+Each schedule has a *record*, with its last due time, or else its first start, in seconds since 1970. Each item also has
+a *last run* (`LastRun`), whichever schedule has appended it. Their keys are:
+
+    replicated/NAME/INSTANCE/~schedule/QUEUE/DIGEST         the record
+    replicated/NAME/INSTANCE/~schedule/QUEUE/DIGEST.last    the last run
 
 Take a daily job at 03:00, whose record has yesterday's 03:00. From 03:00 today, `Timetable.plan` returns a commit that
-appends the item, and sets the record to today's 03:00. That commit is valid only if the records are unchanged, so only
+appends the item, and sets the record to today's 03:00. That commit is valid only if both keys are unchanged, so only
 one process succeeds.
 
 The first digest is of the item with its `cron` and `tz`, and the second of the item alone. Both are stored formats,
 because releases that differed in them would each append during a deploy.
 
 Two processes can disagree on when an item is due: a release has moved the job, or the hosts have different rules for a
-time zone. They would then both append in one period. So a schedule skips a due time that belongs to the period of the
-item's last run. That rule does not apply between schedules that one process runs together, such as one for weekdays and
-one for weekends.
-
-A release that brings a schedule, or brings it back, appends nothing for the times before its start. The exception is a
-run that the schedule before it has missed, because that is an outage.
-
-The first key is called the *record*, and the second the *last run*. A *period* is the time from one due time to the
-next. The schedules of one item that a process runs together are *siblings*.
+time zone. They would then both append in one *period*, which is the time from one due time to the next. So a schedule
+skips a due time that belongs to the period of the item's last run.
 
 For example, a release moves the daily job from 03:00 to 04:00, and is deployed at 03:30. The last run says that the
 item was appended at 03:00, and that the next run was planned for 03:00 tomorrow. The new schedule's nearest time to
 that is 04:00 tomorrow, so it skips 04:00 today.
+
+*Siblings* do not hold each other back in this way. They are the schedules of one item that a process runs together,
+such as one for weekdays and one for weekends.
+
+A release that brings a new schedule, or a rollback that brings an old one back, appends nothing for the times before
+its start. But if the last run's planned next run has not happened, there was an outage, and that run is made up.
 """
 
 from __future__ import annotations
@@ -72,17 +74,18 @@ class LastRun(msgspec.Struct, frozen=True):
     """The other schedules of the item in the same process, by their `Cron.text`."""
 
     def planned(self, cron: Cron) -> int:
-        """The due time of `cron` that takes the place of this run's planned successor.
+        """The due time of `cron` that takes the place of `next_s`.
 
-        That is the one nearest to `next_s`, but never one from before this run.
+        That is the one nearest to `next_s`, but always one after this run.
         """
         return max(cron.nearest(self.next_s), cron.next_after(self.due_s))
 
     def is_of_another(self, cron: Cron, siblings: Collection[Cron]) -> bool:
         """Whether this run belongs to a sibling of `cron`, so that it must not hold `cron` back.
 
-        That is plain if the run and the schedule know each other as siblings. If a release has moved several schedules
-        at once, their texts have changed. The run then belongs to the one that is due nearest to its time.
+        That is plain if the run lists `cron` as a sibling, or if one of `siblings` has made it. But suppose that a
+        release moves the siblings at 03:00 and 15:00 to 04:00 and 16:00, so that no text matches. The run of 03:00 then
+        belongs to the schedule that is due nearest to it, the one at 04:00.
         """
         if cron.text in self.siblings or any(sibling.text == self.cron for sibling in siblings):
             return True
@@ -91,6 +94,7 @@ class LastRun(msgspec.Struct, frozen=True):
             return abs(schedule.nearest(self.due_s) - self.due_s)
 
         own_s = distance_s(cron)
+        # A schedule that the run lists as its sibling has not been moved, and so cannot have taken the run over.
         return any(distance_s(sibling) < own_s for sibling in siblings if sibling.text not in self.siblings)
 
     def has_followed(self, cron: Cron, recorded_s: int | None) -> bool:
@@ -100,8 +104,8 @@ class LastRun(msgspec.Struct, frozen=True):
     def next_due(self, cron: Cron) -> int:
         """The earliest time at which `cron` may append the item after this run.
 
-        Normally that is the planned next run. But if `cron` has shorter periods, it does not wait that long, and goes
-        on as if this run had been its own.
+        Normally that is the planned next run. But if `cron` has shorter periods, it goes on as if this run had been its
+        own. For example, if a daily job becomes hourly after its run at 03:00, it is next due at 04:00 the same day.
         """
         return min(self.planned(cron), cron.next_after(cron.nearest(self.due_s)))
 
@@ -134,7 +138,7 @@ class Timetable:
                 "this item is encoded as different JSON each time, so every process would treat it as a separate "
                 "schedule and append it. Schedule the item's id instead"
             )
-        instance, field, _ = queue.rsplit("/", 2)
+        instance, field, _ = queue.rsplit("/", 2)  # `queue` is "replicated/NAME/INSTANCE/QUEUE/".
         identity, folder = _identity(codec, self._item), f"{instance}/{SCHEDULES}{field}/"
         self.key = folder + sha256(cron.text.encode() + b"\n" + identity).hexdigest()[:32]
         self.last_run_key = f"{folder}{sha256(identity).hexdigest()[:32]}.last"
@@ -150,7 +154,10 @@ class Timetable:
         """Which due time the latest planned commit skips, and why; "" if it skips none."""
 
     def recall(self, record: bytes | None) -> None:
-        """Take note of a record that was written since the last `plan`, and has been deleted with its instance."""
+        """Take note of a record that was written since the last `plan`, and has been deleted with its instance.
+
+        Its time becomes the start of `idle`, which stands in for a missing record, so that time is not due again.
+        """
         if record and record.isdigit():
             last_s = max(self.idle.start, int(record))
             self.idle = range(last_s, last_s)
@@ -158,8 +165,16 @@ class Timetable:
     def plan(self, fetched: Fetched, now_s: int, siblings: Collection[Cron] = ()) -> Commit | None:
         """The commit to try before the next call; None once the records are up to date, which also sets `idle`.
 
-        now_s: it must be read after the fetch. An older time would look like a clock that was set back.
-        siblings: the other schedules of the item in this process.
+        Only the latest due time counts, however many have passed. The commit depends on that time:
+
+        - It is due as usual. The commit writes the record and the last run, and appends the item.
+        - It is more than `max_late_s` ago. The commit writes both keys, but appends nothing.
+        - It is in the period of the item's last run. The commit writes only the record.
+        - There is none, but the record is missing or outdated. The commit writes only the record.
+
+        fetched: The answer to `fetch`.
+        now_s: The cluster's time, read after the fetch. An older time would look like a clock that was set back.
+        siblings: The other schedules of the item in this process.
         """
         (record, _), (stored_run, _) = fetched.rows
         previous = self._previous(stored_run, now_s, siblings)
@@ -190,15 +205,20 @@ class Timetable:
             appends=[(self.queue, self._item)] if due_s and not self.skipped else [],
         )
         if isinstance(commit, KeyedCommit) and commit.appends:
-            # The commit's first and only append is the job with this key.
+            # Have the store replace the waiting job that has the schedule's `key`. The 0 is a position in `appends`.
             commit.jobs[self._locator] = 0
         return commit
 
     def _last_handled(self, record: bytes | None, previous: LastRun | None, now_s: int) -> tuple[int, bool]:
         """The time up to which nothing is due any more, and whether the record must be rewritten even if nothing is.
 
-        That is normally the time in the record. Without a usable record, it is the time at which this process has last
-        looked, or now. `previous` is the item's last run.
+        - Normally that is the time in the record.
+        - If a rollback has brought the schedule back, its record is outdated, and it begins now. The exception is that
+          a run has been missed, which the old record then lets it make up.
+        - If there is no record and a run has been missed, it is just before the due time that replaces that run.
+        - Otherwise, without a usable record, it is the time at which this process has last looked, or now.
+
+        previous: The item's last run. A run has been missed if the next one that it planned is in the past.
         """
         is_first_plan = not self.idle.start
         # What this process has seen stands in for a record that was deleted, or that a full store has refused.
@@ -220,7 +240,7 @@ class Timetable:
         return last_s, is_brought_back and last_s != recorded_s
 
     def _previous(self, stored_run: bytes | None, now_s: int, siblings: Collection[Cron]) -> LastRun | None:
-        """The item's last run, if it matters to this schedule."""
+        """The item's last run, or None if there is none, if a wrong clock has dated it, or if it is a sibling's."""
         run = _last_run_in(stored_run)
         if run is None or run.due_s > now_s + SET_BACK_S or run.is_of_another(self.cron, siblings):
             return None
@@ -239,7 +259,7 @@ class Timetable:
 
 
 def _last_run_in(stored: bytes | None) -> LastRun | None:
-    """A record that somebody has damaged counts as absent, and the next run replaces it."""
+    """Decode a last run. One that somebody has damaged counts as absent, and the next run replaces it."""
     with suppress(*UNDECODABLE):
         return _decode_last_run(stored or b"")
     return None
@@ -248,18 +268,23 @@ def _last_run_in(stored: bytes | None) -> LastRun | None:
 def _identity(codec: ValueCodec, raw: bytes) -> bytes:
     """An item's JSON without what differs between processes and releases: the order of sets and keys, and defaults.
 
-    It keeps each simplification after which the item still reads back, so it needs no rule for each kind of record.
+    For example, a release that adds a field with a default must not make the item a new one. To find what does not
+    matter, we try to leave out each field and to sort each list, and keep the change if the JSON still decodes to the
+    same item. So this needs no rule for each kind of class.
     """
     item = codec.decode(raw, "")
     tree = msgspec.json.decode(codec.encode(item))
 
     def try_as(part: Any, simpler: Any) -> bool:
-        """Replace the contents of a dict or a list, and undo that unless the item still reads back."""
+        """Replace the contents of a dict or a list inside `tree`, and return whether that still decodes to the item.
+
+        If it does not, the change is undone.
+        """
         before = part.copy()
         fill = part.update if isinstance(part, dict) else part.extend
         part.clear()
         fill(simpler)
-        with suppress(Exception):  # The record's own validators may raise anything.
+        with suppress(Exception):  # The validators of the item's class may raise anything.
             if codec.reads_back(item, codec.from_stored(to_json(tree))):
                 return True
         part.clear()
@@ -272,7 +297,7 @@ def _identity(codec: ValueCodec, raw: bytes) -> bytes:
                 if not try_as(part, {key: value for key, value in part.items() if key != name}):
                     simplify(part[name])
         elif isinstance(part, list):
-            while part and try_as(part, part[:-1]):  # A record may be stored as an array.
+            while part and try_as(part, part[:-1]):  # An object may be stored as an array, with its defaults last.
                 pass
             for member in part.copy():
                 simplify(member)

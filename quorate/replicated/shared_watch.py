@@ -1,18 +1,23 @@
-"""Lets the loops over equal queries share their runs.
+"""Lets the loops that watch equal queries share their runs.
 
-If a thousand visitors watch `desk.count`, one change should cost one run, and not a thousand. So each loop
-(query_watch.py) has a `QueryWatcher`, and the watchers of equal queries meet in a `_SharedQuery`. A watcher's first
-answer comes from a run of its own. After a change, the first watcher that wakes runs the query in its own thread or
-task, and the others wait for that run or take its answer later.
+A *loop* here is a program's `for count in desk.count.watch()` or its `async for` (query_watch.py), and no event loop. A
+*run* executes the query once, and gives an *answer*: the query's value, with a record of what it has read.
 
-- A watcher takes only the answer of a run that began after its own last answer and its own last write.
+If a thousand visitors watch `desk.count`, one change should cost one run, and not a thousand. So each loop has a
+`QueryWatcher`, and the watchers of equal queries meet in a `_SharedQuery`. A watcher's first answer comes from a run of
+its own. After a change, the first watcher that wakes runs the query in its own thread or task, and the others wait for
+that run or take its answer later.
+
+- A watcher takes only the answer of a run that began after its own last answer and its own last write. So a loop never
+  goes back in time, and sees what it has written.
 - A run ends before its loop gets the answer, so a slow loop holds up no other.
 - If the run is interrupted or outlasts `timeout_s`, another watcher begins one.
 - An exception is not shared, nor a value that cannot be copied. Each watcher then runs the query itself.
 
-Two queries are equal if they have the same method, instance, arguments and context variables (`identity_of`).
+Two queries are equal if they have the same client, instance, method, arguments and context variables, and run in the
+same singleton or job, if any (`identity_of`). Tasks share runs only within one event loop, and threads with threads.
 
-Threads may race here. The worst outcome is one more run.
+Threads may race here, since only the choice of who makes a run has a lock. The worst outcome is one more run.
 """
 
 from __future__ import annotations
@@ -47,10 +52,12 @@ from transport.client.errors import ClientError
 from transport.system.greenlets import original, sleep_in_process
 
 RETRY_S: Final = 0.1
+"""How long a watcher pauses after a run has met an outage."""
 
 _IMMUTABLE: Final = (date, time_of_day, timedelta, tzinfo, Decimal, UUID)
 _UNREAD_VARIABLES: Final = ("quorate", "current_context")
-"""How the names of the context variables begin that no query depends on: Quorate's own, and OpenTelemetry's."""
+"""The prefixes of the names of Quorate's and OpenTelemetry's context variables. No answer depends on those, but their
+values differ between visitors, and would keep all queries apart."""
 
 _tick: Final = count(1).__next__
 """Returns the next *tick*, a number that orders the runs and the writes of this process.
@@ -60,7 +67,11 @@ Revisions would not do, because the revision of a write may be unknown.
 
 
 class SharedResult:
-    """The *answer* of one run. The change feed watches what the run has read, until the last holder lets go."""
+    """The answer of one run, whether or not other loops get it.
+
+    From the first call of `changed`, the client watches the keys that the run has read. It stops when the last of the
+    `holders` lets go.
+    """
 
     def __init__(self, backend: Backend, outcome: CallOutcome[Any], began: int) -> None:
         self._backend, self.outcome = backend, outcome
@@ -69,7 +80,7 @@ class SharedResult:
         self.is_shared = False
         """Whether other loops may get this answer too, so that each needs a copy of the value (query_watch.py)."""
         self.holders: set[object] = set()
-        """The watchers whose last answer it is, and the shared query while it is the latest."""
+        """The watchers that have this as their last answer, and the `_SharedQuery` that has it as its `latest`."""
         self.pid = os.getpid()
         """The process that has made the run. In a forked child, nothing watches the answer any more."""
         self._changed: Future[None] | None = None
@@ -88,7 +99,10 @@ class SharedResult:
 
 
 class _SharedRun:
-    """A run that other watchers wait for."""
+    """A run that other watchers wait for. Once `over` is done, at most one of the other three fields is set.
+
+    None of them is set if the run was interrupted, or is still going after the client's `timeout_s`.
+    """
 
     def __init__(self, backend: ClusterBackend) -> None:
         self.answer: SharedResult | None = None
@@ -100,9 +114,10 @@ class _SharedRun:
         Each watcher then runs alone.
         """
         self.over = submit(async_client(backend.client), partial(asyncio.sleep, timeout_of(backend.client)))
-        """A future that is done when the others should stop waiting. It is a timer, which the end of the run cancels.
+        """A future that is done when the other watchers should stop waiting.
 
-        So no watcher waits for ever for a run that is stuck.
+        It is a sleep of `timeout_s` on the client's event loop, and the end of the run cancels it. A cancelled future
+        is done too, so this one future stands both for the end of the run and for the timeout of a run that is stuck.
         """
 
 
@@ -113,17 +128,22 @@ class _SharedQuery:
         self.backend, self.identity = backend, identity
         self.watchers: set[QueryWatcher] = set()
         self.latest: SharedResult | None = None
+        """The last answer that was published. It may be outdated by now."""
         self._run: _SharedRun | None = None
-        # `original` gives the real lock even if gevent has patched it.
+        """The last shared run. It may be over by now."""
+        # `original` gives a lock for real threads, even if gevent has patched the module.
         self._lock = original("_thread", "RLock")()
 
     def find(self, not_before: int) -> tuple[SharedResult | _SharedRun, bool]:
-        """Return the latest answer if it is still current and began after this tick, or else the run to wait for.
+        """Find the next answer for a watcher, which takes none from a run that began before the tick `not_before`.
 
-        The second result is True if there was no such run, so that the caller has to make it.
+        - (answer, False): the latest answer is recent enough, and nothing that it has read has changed.
+        - (run, False): another watcher is making this run, and the caller can wait for it.
+        - (run, True): no run is under way, so the caller has to make this new one.
         """
         with self._lock:
-            # We look at the run first. It publishes its answer before it is over, so we cannot miss both.
+            # Another thread may end the run meanwhile. It publishes the answer before it ends `over`, so by reading the
+            # two in the opposite order, we see either that the run is going on or its answer.
             running = self._run if self._run and not self._run.over.done() else None
             latest = self.latest
             if latest and latest.began > not_before and not latest.changed().done():
@@ -132,14 +152,14 @@ class _SharedQuery:
             return self._run, running is None
 
     def publish(self, answer: SharedResult) -> None:
-        """Keep an answer for the watchers that come later.  It is watched at once, so they know if it still holds."""
+        """Keep an answer for the watchers that come later, and begin to watch it, so that `find` knows if it holds."""
         answer.is_shared = True
         answer.holders.add(self)
         answer.changed()
         self._replace(answer)
 
     def leave(self, watcher: QueryWatcher) -> None:
-        """Let a watcher go.  Nothing is left after the last one."""
+        """Remove a watcher. After the last one, release the latest answer and forget this query."""
         self.watchers.discard(watcher)
         if not self.watchers:
             self._replace(None)
@@ -152,10 +172,16 @@ class _SharedQuery:
 
 
 _shared: Final[WeakValueDictionary[Hashable, _SharedQuery]] = WeakValueDictionary()
+"""The shared queries by their identity. It is weak, so that watchers which are never closed leave nothing behind."""
 
 
 class QueryWatcher(ABC):
-    """Gets the answers for one loop.  identify: gives the query's `identity_of`."""
+    """Gets the answers for one loop, which calls `next_answer` and `until_changed` in turns.
+
+    The logic is written once, as coroutines. The two subclasses decide whether those suspend a task or block a thread.
+
+    identify: returns the query's `identity_of`, as its arguments and the context variables are now.
+    """
 
     def __init__(self, backend: Backend, query: Callable[[Transaction], Any], identify: Callable[[], Hashable]) -> None:
         self._backend, self._query, self._identify = backend, query, identify
@@ -165,7 +191,7 @@ class QueryWatcher(ABC):
         """The watcher takes another's answer only if its run began after this tick."""
 
     def refuse_earlier_runs(self) -> None:
-        """Take no answer from a run that has begun by now."""
+        """Take no answer from a run that has begun by now, for example because that run may miss the loop's write."""
         self._not_before = _tick()
 
     async def until_changed(self) -> None:
@@ -174,7 +200,7 @@ class QueryWatcher(ABC):
             await self._wait(_own_future(self._answer.changed()))
 
     async def next_answer(self) -> SharedResult:
-        """An answer that is later than the last one.  After the first, it waits through outages."""
+        """Return the answer of a run that began after the last answer. Only the first answer fails in an outage."""
         answer = None
         while answer is None:
             try:
@@ -194,13 +220,18 @@ class QueryWatcher(ABC):
         self._leave()
 
     async def _try_once(self) -> SharedResult | None:
-        """Take a shared answer, wait for one, or make a run. Returns None if the run that it waited for was no use.
+        """Take a shared answer, wait for one, or make a run.
+
+        Returns None if we have waited for another watcher's run in vain, so that the caller has to try again. That run
+        has then met an outage, been interrupted or timed out, or it began too early for this watcher.
 
         `current_guard` raises LeaseLost in a singleton or a job that has lost its lock or its claim. A watcher that
         takes another's answer makes no call, which would otherwise check that.
         """
         current_guard()
         shared = self._join()
+        # There is nobody to share with, or this is the first answer. That must be as fresh as a plain query's, whereas
+        # a shared answer may be outdated by a change of which the client has yet to hear.
         if shared is None or len(shared.watchers) == 1 or self._answer is None:
             return await self._run_alone()
         found, is_own = shared.find(self._not_before)
@@ -255,7 +286,10 @@ class QueryWatcher(ABC):
         return self._shared
 
     def _identity(self) -> Hashable:
-        """What watchers must have in common in order to share runs, or None if this one shares with no other."""
+        """What watchers must have in common in order to share runs, or None if this one shares with no other.
+
+        It has the process id, because a forked child must not wait for a run in a thread of its parent.
+        """
         query = self._identify() if self._backend.is_open else None
         return None if query is None else (query, os.getpid(), self._home())
 
@@ -274,7 +308,10 @@ class QueryWatcher(ABC):
 
     @abstractmethod
     def _home(self) -> object:
-        """The watcher's event loop, or None for a thread. A loop shares runs with no other, which may be blocked."""
+        """Return the watcher's event loop, or None for a thread.
+
+        A task never waits for a run in another event loop, because that event loop may be blocked.
+        """
 
     @abstractmethod
     async def _run(self) -> CallOutcome[Any]: ...
@@ -303,7 +340,7 @@ class TaskWatcher(QueryWatcher):
 
 
 class ThreadWatcher(QueryWatcher):
-    """The watcher of a `for`.  Its coroutines block their thread, and so end in one step."""
+    """The watcher of a `for`. Its coroutines block instead of suspending, so they run without an event loop."""
 
     def close(self) -> None:
         """Close the watcher, and let idle client threads end: uWSGI's master must have none when it forks."""
@@ -317,21 +354,22 @@ class ThreadWatcher(QueryWatcher):
         return self._backend.run(self._query)
 
     async def _wait(self, future: Future[None]) -> None:
-        wait_while_held(future)
+        wait_while_held(future)  # This raises LeaseLost as soon as the running singleton or job loses its hold.
 
     async def _sleep(self, seconds: float) -> None:
         sleep_in_process(seconds)
 
 
 def _own_future(shared: Future[None]) -> Future[None]:
-    """A future that ends when a shared one does.
+    """Return a future for one watcher, which ends when `shared` does.
 
-    A watcher can cancel it without cancelling the other watchers' waits.
+    A cancelled task cancels the future that it awaits, and that must not end the other watchers' waits. If `shared` is
+    cancelled, as `_SharedRun.over` is at the end of its run, the new future ends normally.
     """
     own: Future[None] = make_future()
 
     def end(_: object) -> None:
-        if own.set_running_or_notify_cancel():
+        if own.set_running_or_notify_cancel():  # This is False if the watcher has cancelled its wait.
             error = None if shared.cancelled() else shared.exception()
             if error is None:
                 own.set_result(None)
@@ -346,7 +384,13 @@ def _own_future(shared: Future[None]) -> Future[None]:
 
 
 def identity_of(handle: Any, method: object, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Hashable:
-    """All that a query's answer may depend on here, apart from the store; None if it shares with no other."""
+    """Return all that a query's answer may depend on apart from the store, or None if its runs cannot be shared.
+
+    handle: the object from `on`, whose `method` is watched.
+
+    Arguments that are plain data count by their content. Any other argument counts by its identity, as does the value
+    of a context variable unless it is a scalar. FENCE has the singleton or the job that is running, if any.
+    """
     backend = handle._quorate_backend
     has_stand_ins = any(map(callable, vars(handle).values()))  # A test has replaced a method of this handle.
     if has_stand_ins or not isinstance(backend, ClusterBackend):
@@ -381,7 +425,9 @@ def _fingerprint(value: Any, other: Callable[[object], Hashable]) -> Hashable:
 
     So it differs for 1 and True, and for one moment in two time zones, although `==` finds those equal.
 
-    other: Gives the fingerprint of an object that is not plain data, such as a client.
+    Plain data is scalars, enums, classes, collections, records, and the types in _IMMUTABLE.
+
+    other: gives the fingerprint of any other object, such as a client.
     """
     kind: Any = type(value)
     if kind in (float, bytearray):  # 0.0 equals -0.0, and a bytearray has no hash.
@@ -395,7 +441,9 @@ def _fingerprint(value: Any, other: Callable[[object], Hashable]) -> Hashable:
     elif kind is dict:
         parts = value.items()
     elif isinstance(value, (*_IMMUTABLE, dict, list, tuple)) or field_names(kind) is not None:
-        # `__reduce_ex__` gives all that `copy` would rebuild the value from, even state outside of its fields.
+        # This is a record, a subclass of a collection, or a value such as a date. `__reduce_ex__` gives all that `copy`
+        # would rebuild it from, even state outside of its fields. We skip the first part, which is the function that
+        # rebuilds it. The items of a list or a dict come as iterators.
         parts = [[*part] if isinstance(part, Iterator) else part for part in value.__reduce_ex__(4)[1:]]
     else:
         return other(value)
@@ -403,7 +451,10 @@ def _fingerprint(value: Any, other: Callable[[object], Hashable]) -> Hashable:
 
 
 def _can_be_copied(value: object) -> bool:
-    """Whether `copy_data` gives each loop a value of its own."""
+    """Whether a value is plain data throughout, so that each loop can get its own copy, and change that freely.
+
+    We need no fingerprint here. We only use the walk of `_fingerprint` to collect the objects that are not plain data.
+    """
     others: list[object] = []
     try:
         _fingerprint(value, others.append)

@@ -1,5 +1,8 @@
 """Compares the values of defaults, and redacts those that may be secrets, such as `os.environ["API_KEY"]`.
 
+Each release records its defaults, in the store's list of releases (the *registry*) and in the file of `check_shape`, so
+that the next release can tell whether one has changed. Neither of the two should give a secret away.
+
 A default is handled as a *tree*, which is its decoded JSON. Any part of it can be replaced with a digest, as in
 `{"user": "admin", "key": "<digest 3fa9>"}`, and the tree can then still be compared with one that has the real value.
 The digests are a stored format.
@@ -20,9 +23,10 @@ COMPUTED: Final = "<computed>"
 """Stands for a default that is not compared, because it differs at each call or at each start."""
 
 LONG_DIGEST: Final = 12
+"""How many hex digits a digest has in the registry."""
 SHORT_DIGEST: Final = 4
-"""The digits of a digest in files and messages, where the registry has LONG_DIGEST. So many texts share a short one
-that nobody can use it to confirm the guess of a password."""
+"""How many hex digits a digest has in files and messages, which more people can read. So many texts share a short
+digest that nobody can use it to confirm the guess of a password."""
 
 _DIGEST: Final = re.compile("<digest ([0-9a-f]+)>")
 
@@ -33,6 +37,7 @@ def redacted(tree: Any, is_public: Callable[[Any], bool], digits: int) -> Any:
         return {redacted(key, is_public, digits): redacted(item, is_public, digits) for key, item in tree.items()}
     if isinstance(tree, list):
         return [redacted(item, is_public, digits) for item in tree]
+    # A digest is never kept as it is, because it may have to be shortened.
     if tree == COMPUTED or (not _is_digest(tree) and is_public(tree)):
         return tree
     return digest_of(tree, digits)
@@ -43,7 +48,9 @@ def digest_of(tree: Any, digits: int) -> str:
     if _is_digest(tree):
         return f"<digest {tree.removeprefix('<digest ').removesuffix('>')[:digits]}>"
     text = to_json(tree)
-    with suppress(ArithmeticError):  # A number keeps its digest if it becomes a float, or the text of a Decimal.
+    # 5, 5.0 and "5.00" get the same digest, so that a new type of number is no new default. `Decimal` raises for any
+    # value that is no number, and the digest is then that of its JSON.
+    with suppress(ArithmeticError):
         text = str(Decimal(str(tree)).normalize()).encode()
     return f"<digest {sha256(text).hexdigest()[:digits]}>"
 
@@ -54,10 +61,13 @@ def has_digests(tree: Any) -> bool:
 
 
 def is_same(old: Any, new: Any, *, has_records: bool, is_dict: bool = False) -> bool:
-    """Whether two defaults are equal.
+    """Whether two defaults are equal. Either may have digests in place of some of its parts.
 
-    has_records: whether a dict in them may be a record, which can gain or lose a field.
-    is_dict: whether the outermost one is known to be no record.
+    JSON does not show whether {"a": 1} is a dict or a record, such as a dataclass. If it becomes {"a": 1, "b": 2}, a
+    dict has changed. But a record's class has only gained a field, so we compare just the fields that both sides have.
+
+    has_records: whether the default's type contains a record. Any object in the trees is then taken for a record.
+    is_dict: whether the default itself is known to be no record, even if there are records inside it.
     """
     if isinstance(old, dict) and isinstance(new, dict):
         # A key may be a digest on one side only, so we cannot simply look it up.
@@ -72,13 +82,16 @@ def is_same(old: Any, new: Any, *, has_records: bool, is_dict: bool = False) -> 
     if lengths:  # A short digest is the beginning of the long one, so the two can be compared.
         return digest_of(old, min(lengths)) == digest_of(new, min(lengths))
     if type(old) is not type(new) and old != new:
-        with suppress(ArithmeticError):  # A Decimal is stored as text.
+        with suppress(ArithmeticError):  # A Decimal is stored as text, so the float 1.5 may have become "1.50".
             return Decimal(str(old)) == Decimal(str(new))
     return bool(old == new)
 
 
 def in_order(tree: Any) -> Any:
-    """Sorts a tree at every depth, because any of its lists may have been a set."""
+    """Return a tree that is sorted at every depth, because any of its lists may have been a set.
+
+    Lists are sorted by the JSON of their items. The keys of dicts are sorted too, so that equal items have equal JSON.
+    """
     if isinstance(tree, dict):
         return {key: in_order(tree[key]) for key in sorted(tree)}
     return sorted(map(in_order, tree), key=to_json) if isinstance(tree, list) else tree

@@ -1,18 +1,22 @@
 """What decides how a class reads its data, beside its shape: the names of its enums' members, and its defaults.
 
 A row that was stored before a field existed reads that field's default, so a new default changes old data. To notice
-that, the registry records the value of each default. But some defaults are meant to differ, such as `uuid4` or
-`datetime.now()`. `Defaults` recognises those, by calling a factory several times or by the look of a value, and records
-COMPUTED for them.
+that, the *registry*, which is the stored list of the class's releases, records the value of each default. But some
+defaults are meant to differ, such as `uuid4` or `datetime.now()`. `Defaults` recognises those, by calling a factory
+several times or by the look of a value, and records the marker COMPUTED for them.
 
-A *place* is a field of the class, or a record's name in the shape, a dot and a field of that record: "users.role".
+A *record* is a dataclass, a Pydantic model or the like. Each default has a *place*: "title" for a field of the class
+itself, and "users.role" for the field `role` of the record that the shape calls "users".
 
 `DefaultsAndEnums` is what gets stored, and `Defaults` works the values out in this process. It keeps each value as a
 *tree*, which is decoded JSON. A factory may be slow or have side effects, so it is called as seldom as possible:
 
 - At first, constants are in `known`, and factories are only in `factories`.
 - To confirm a recorded value, a factory is called once, and its result goes into `_called_once`.
-- If that is not enough, `value` calls it several times, and puts the result or COMPUTED into `known`.
+- If that result differs, or if we have to know whether the factory varies, `value` calls it several times. It puts the
+  result or COMPUTED into `known`.
+
+The functions at the end of the file find the defaults in each kind of record.
 """
 
 from __future__ import annotations
@@ -42,11 +46,13 @@ from transport.util.annotations import signature_of
 _DEFAULT_BYTES_MAX: Final = 1_000
 """A larger default is recorded as one digest."""
 _FACTORY_CALLS_MAX: Final = 9
+"""A factory that gives the same value so many times counts as constant. A coin toss passes once in 256 times."""
 _FACTORY_S: Final = 0.05
 """The time after which we stop calling a slow factory, once it has given the same value twice."""
 _DAY_S: Final = 86_400
 _BEFORE_START: Final = time.time() - 600
-"""Ten minutes before this import. A number between this time and now is taken to have come from the clock."""
+"""Ten minutes before this import, because the program may have computed a default before it imported Quorate. A number
+between this time and now is taken to have come from the clock."""
 _MICROSECONDS: Final = re.compile(r":\d\d\.\d{6}")
 RANDOM_ID: Final = re.compile(r"[0-9a-f]{8}-?[0-9a-f]{4}-?[147][0-9a-f]{3}-?[89ab][0-9a-f]{3}-?[0-9a-f]{12}")
 """Matches a UUID of version 1, 4 or 7, which are the versions that differ each time."""
@@ -55,24 +61,27 @@ RANDOM_ID: Final = re.compile(r"[0-9a-f]{8}-?[0-9a-f]{4}-?[147][0-9a-f]{3}-?[89a
 class DefaultsAndEnums(msgspec.Struct, omit_defaults=True):
     """The defaults and members of one release, as the registry has them. Its JSON is a stored format.
 
-    It is no part of the shape, so that a shape which 0.10.0 has stored still equals its class.
+    They are kept apart from the shape, so that an unchanged class still has the very shape that Quorate 0.10.0 stored.
     """
 
     members: dict[str, list[tuple[str, str]]] = {}
-    """By place, the name and the JSON of each member."""
+    """By place, the name and the JSON of each member of the enums there, as in ("ADMIN", "2")."""
     defaults: dict[str, Any] = {}
-    """The value of each default, by its place. That of a factory is there only if a row may lack its field."""
+    """The value of each default, by its place. A factory's value is there only if the release had to call it."""
     unenforced: list[str] = []
-    """The unique values that the class declares, but that Quorate does not keep unique (sql_constraints.py)."""
+    """The paths of the fields that the class declares as unique, but that Quorate does not keep unique."""
     factories: dict[str, str] = {}
-    """By place, the fingerprint of each default factory."""
+    """By place, a digest of the code of each default factory. It shows a change without calling the factory."""
 
 
 class Defaults:
-    """The defaults of a class in this process. It calls a factory only when it is asked for that one's value.
+    """The defaults of a class in this process. A factory is not called until somebody asks for its value.
 
+    described: has the class of each record, with the record's name and fields in the shape.
+    renames: each record that `stored_as=` applies to, with the stored names of its renamed fields.
     plain: the defaults of the class's own fields.
-    varying: the places whose defaults the class declares to vary.
+    varying: the places for which the class accepts `PATH:varies`, so that their defaults are never compared.
+    files: the program's source. A value that it spells out is neither a secret nor random.
     """
 
     def __init__(
@@ -86,13 +95,15 @@ class Defaults:
         self.factories: dict[str, Callable[[], Any]] = {}
         """The default factories by their places. One such as `list` is not among them, because it gives a constant."""
         self.known: dict[str, Any] = {}
-        """The tree of each default, except for the factories that have not been called."""
+        """The tree of each default, or COMPUTED. A factory is missing until `value` has found out whether it varies."""
         self._public: set[str] = set()
-        """The texts that stand for values such as dates and members, which are no secrets."""
+        """The JSON forms of the dates, durations, Decimals and enum members in the defaults. These are no secrets,
+        although the source seldom spells them as JSON does."""
         self._called_once: dict[str, Any] = {}
         """The first value of each factory that has been called. It says nothing about whether the values vary."""
         self._of_this_start: dict[str, Any] = {}
-        """The values that are not recorded because each start makes its own. They still differ from a constant."""
+        """The trees of defaults such as `= datetime.now()`, for which `known` has COMPUTED. `is_still` needs them to
+        notice that such a default has replaced a constant."""
         self._files = files
         self._stored_names = {class_of(record): names for record, names in renames}
         given = [(place, default, None) for place, default in plain.items()]
@@ -115,12 +126,14 @@ class Defaults:
         """Whether a default still equals the recorded value `old`. A factory that still gives it is called only once.
 
         has_records: whether dicts in the value may be records, which can gain or lose fields without counting as
-        changed.
-        is_sorted: whether the old value may have been sorted, as 0.11.0 did wherever the source showed a set.
-        is_dict: whether the default is itself no record, so that its keys count even if it has records.
+            changed.
+        is_sorted: whether `old` may have been sorted before it was recorded, as Quorate 0.11.0 did with some lists.
+        is_dict: whether the default is itself no record, so that its keys count even if it has records inside.
         """
         new = self._first_value(place) if place in self.factories else self._of_this_start.get(place, self.known[place])
-        # The signature alone does not tell, because a decorator may supply the arguments that it shows.
+        # Here, COMPUTED means that the factory has raised, or that the default has no JSON or is declared to vary. With
+        # nothing to compare, such a default passes, unless its factory needs the record's other fields. We ask for a
+        # failed call as well as the signature, because a decorator may supply the arguments that a signature shows.
         if new == COMPUTED and place in self.factories and _takes_other_fields(self.factories[place]):
             return False  # Its value depends on the row, whereas `old` was the same for all rows.
         if new == COMPUTED or is_same(old, new, has_records=has_records, is_dict=is_dict):
@@ -129,7 +142,8 @@ class Defaults:
         may_be_shuffled = is_sorted or all(map(self._may_be_from_set, _lists_in(new)))
         if may_be_shuffled and is_same(in_order(old), in_order(new), has_records=has_records, is_dict=is_dict):
             return True
-        # This finds out whether the factory varies. If so, `recorded` must give COMPUTED and not its first value.
+        # The default has changed. If its factory varies, `recorded` must give COMPUTED and not the first value, so we
+        # have `value` find that out.
         self.value(place)
         return False
 
@@ -151,8 +165,8 @@ class Defaults:
     def recorded(self) -> dict[str, Any]:
         """Return the values for the registry.
 
-        The defaults of the class's own fields, whose places have no dot, are redacted. Such a default may be a secret
-        that is stored nowhere else.
+        The defaults of the class's own fields, whose places have no dot, get digests in place of possible secrets. Such
+        a default may be stored nowhere else, whereas a record's default usually ends up in the rows anyway.
         """
         trees = self._called_once | self.known
         for place in trees:
@@ -161,7 +175,10 @@ class Defaults:
         return trees
 
     def is_public(self, leaf: Any) -> bool:
-        """Whether a key or a value in a default is no secret, because it is empty, small, or in the source."""
+        """Whether a key or a value in a default is no secret.
+
+        That is so if it is empty, a number below a million, one of the texts in `_public`, or in the source.
+        """
         if isinstance(leaf, str):
             return not leaf or leaf in self._public or self._files.mentions(leaf)
         return leaf is None or abs(leaf) < 10**6 or self._files.mentions(str(leaf))
@@ -169,7 +186,8 @@ class Defaults:
     def _may_be_from_set(self, items: list[Any]) -> bool:
         """Whether a list may have come from a set, so that its order differs between processes.
 
-        That takes a list of texts, because only their hashes differ, and one that the source does not spell out.
+        All its items must be texts, because the hashes of numbers are the same in each process. And the source must not
+        spell the list out, because its order would then be deliberate.
         """
         return all(isinstance(item, str) for item in items) and not self._files.spells_out(items)
 
@@ -180,7 +198,7 @@ class Defaults:
 
     def _varies(self, place: str, first: Any) -> bool:
         """Whether a factory's values differ, as far as a few more calls show. first: the value of its first call."""
-        # A clock may not move between two calls.
+        # Further calls would not expose a factory such as `date.today`, so we go by the look of its value.
         if self._may_be_from_clock(first):
             return True
         until = time.monotonic() + _FACTORY_S
@@ -192,7 +210,7 @@ class Defaults:
         return False
 
     def _may_be_from_clock(self, tree: Any) -> bool:
-        """Whether a value is a time near today. One that the source spells out is a constant, however near it is."""
+        """Whether a value is an ISO date or a Unix time near today, and the source does not spell it out."""
         if not is_near_today(tree):
             return False
         if isinstance(tree, str):
@@ -220,7 +238,11 @@ class Defaults:
         return tree if len(raw) <= _DEFAULT_BYTES_MAX else digest_of(tree, LONG_DIGEST)
 
     def _with_stored_names(self, value: Any, tree: Any) -> Any:
-        """A rename with `stored_as=` must not look like a change of each default that holds the renamed record."""
+        """Return `tree`, which is the JSON of `value`, with each renamed field of a record under its stored name.
+
+        Otherwise a rename with `stored_as=` would look like a change of each default that holds the renamed record.
+        """
+        # `inner` has the Python object behind each key or position of the tree, whose class tells which names apply.
         inner = children(value, tree) if self._stored_names and isinstance(tree, dict | list) else None
         if inner is None:
             return tree
@@ -239,7 +261,8 @@ class Defaults:
             return not (self._files.mentions(text) or self._files.mentions(text.replace("-", "")))
         if not self._may_be_from_clock(text):
             return False
-        # A later time may be a setting, unless it has microseconds, as `datetime.now() + timedelta(days=30)` has.
+        # Yesterday and tomorrow are today in some time zone. A later time may be a deadline from the settings, unless
+        # it has microseconds, as `datetime.now() + timedelta(days=30)` has.
         return (date.fromisoformat(text[:10]) - date.today()).days <= 1 or _MICROSECONDS.search(text) is not None
 
 
@@ -249,7 +272,11 @@ def class_of(annotation: Any) -> Any:
 
 
 def is_near_today(tree: Any) -> bool:
-    """Whether some decoded JSON is a time from yesterday to a year ahead."""
+    """Whether some decoded JSON is a time from yesterday to a year ahead, as a factory for an expiry would give.
+
+    It may be an ISO text, or a Unix time in seconds, milliseconds, microseconds or nanoseconds. The 367 days are a leap
+    year, and one more day for time zones.
+    """
     if isinstance(tree, int | float):
         now = time.time()
         return any((now - _DAY_S) * unit <= tree <= (now + 367 * _DAY_S) * unit for unit in (1, 1e3, 1e6, 1e9))
@@ -284,7 +311,7 @@ def _json_of(default: Any) -> bytes:
 
 
 def _lists_in(tree: Any) -> Iterator[list[Any]]:
-    """The lists in a tree that have an order."""
+    """Yield the lists in a tree whose order can differ, because they have at least two items."""
     if isinstance(tree, list) and len(tree) > 1:
         yield tree
     if isinstance(tree, dict | list):
@@ -293,6 +320,7 @@ def _lists_in(tree: Any) -> Iterator[list[Any]]:
 
 
 def _scalars_in(value: Any) -> Iterator[Any]:
+    """Yield a value and every key, item and field in it, at any depth. The caller picks out the scalars it needs."""
     yield value
     for holder in nested(value):
         if isinstance(holder, dict):
@@ -311,15 +339,18 @@ def _in_records(described: ShapeBuilder, renames: Renames) -> Iterator[tuple[str
         encoded_names = {field.name: field.encode_name for field in fields}
         stored_names = next((names for renamed, names in renames if renamed == annotation), {})
         for attribute, default, factory in _defaults_of(cls):
+            # Three things can stand between a field's name in Python and its key in the shape: a Struct may rename it,
+            # `stored_as=` may rename that, and a record that is stored as an array has only the field's position.
             encoded = encoded_names.get(attribute, attribute)
             key = record.place_of(stored_names.get(encoded, encoded))
-            if key in record.fields:
+            if key in record.fields:  # A field that Pydantic excludes is never stored, and so is not in the shape.
                 yield f"{name}.{key}", default, factory
 
 
 def _defaults_of(cls: Any) -> Iterator[tuple[str, Any, Any]]:
     """The name, the default and the factory of each field that has one of the two."""
-    # A dataclass of Pydantic has no `model_fields`, and its own fields have `Field(...)` itself as their default.
+    # A dataclass of Pydantic has no `model_fields`, and has its real defaults in `__pydantic_fields__`. We read those
+    # through `vars`, because a plain dataclass that derives from it would inherit them, without its own new fields.
     pydantic_fields = getattr(cls, "model_fields", None) or vars(cls).get("__pydantic_fields__")
     if pydantic_fields:
         for name, info in pydantic_fields.items():
@@ -343,7 +374,7 @@ def _defaults_of(cls: Any) -> Iterator[tuple[str, Any, Any]]:
 def _defaults_of_dataclass(cls: Any) -> Iterator[tuple[str, Any, Any]]:
     for field in dataclasses.fields(cls):
         info: Any = field.default
-        if is_field_info(info):
+        if is_field_info(info):  # This is a `pydantic.Field(...)`, which holds the real default.
             if not info.is_required():
                 yield field.name, info.default, info.default_factory
         elif field.default_factory is not dataclasses.MISSING:

@@ -11,6 +11,10 @@ A shape (quorate/replicated/encoding/shapes.py) has a `Type` for each field, and
 a union. An enum is a union of "member" types. A record's *tags* are its fields with only one possible value, and it has
 `positions` if it is stored as an array. `Shape.holders(path)` names the records that have a path's last field.
 
+A *path* such as "users.home.city" leads from a field of the class to a field in its rows. A field that the class no
+longer declares is *removed*, and its values stay stored. If the class lists its path in `dropped=`, the field is
+*dropped*, and each row loses it when it is next written.
+
 This file also defines `SchemaFinding`, which all checks report, and `Place`, by which compatibility.py pairs the fields
 of two versions. The rest gives advice, such as the likely new name of a field that is gone.
 """
@@ -29,6 +33,7 @@ import msgspec
 from quorate.replicated.encoding.shapes import ANY, RecordShape, Shape, Type
 
 _TEXTS: Final = ("UUID", "date", "datetime", "time", "timedelta", "Decimal", "EmailStr")
+"""The kinds that are stored as JSON strings."""
 _ALSO_READS: Final = {
     "float": ("int",),
     "Decimal": ("int", "float"),
@@ -56,7 +61,11 @@ class Harm(StrEnum):
 
 
 class SchemaFinding(NamedTuple):
-    """One harm of one change."""
+    """One harm of one change.
+
+    A user allows it by writing its `id`, such as "users.age:3fa9c1", into `accept=`. The id has the path and a hash of
+    `harm` and `change`. Programs keep those ids, so the last three fields keep an id apart from its message.
+    """
 
     path: str
     harm: Harm
@@ -74,22 +83,23 @@ class SchemaFinding(NamedTuple):
     misses rows. A deploy does not find out which field of the rows is affected. `check_shape` learns that from its
     samples, so it shows their findings instead, and gives them this one's id."""
     accepted_as: str = ""
-    """The id of the deploy's finding for the same harm, if this one is a finding of `check_shape`."""
+    """The id to show in place of this finding's own. `check_shape` sets it to the id that a deploy gives the same harm,
+    so that one entry in `accept=` serves both."""
     shown_as: str = ""
     """What the message says in place of `change`."""
     former_change: str = ""
-    """The text from which 0.11.0 made the id, if that was another one."""
+    """How Quorate 0.11.0 worded `change`, if that differs. The id that it made from this text is still accepted."""
 
     def __str__(self) -> str:
         return f"{self.path} {self.harm}: {self.shown_as or self.change}; {self.advice}"
 
     @property
     def id(self) -> str:
-        """What accepts this finding, and no other change of the same field."""
+        """The text for `accept=` that allows this finding, and no other change of the same field."""
         return self.accepted_as or self._id_of(self.change)
 
     def is_among(self, accepted: Collection[str]) -> bool:
-        """Whether one of these ids accepts it."""
+        """Whether `accepted` has the finding's id or its former id, or for a default `PATH:varies`."""
         if self.is_of_default and f"{self.path}:varies" in accepted:
             return True
         return self.id in accepted or self._id_of(self.former_change or self.change) in accepted
@@ -103,9 +113,9 @@ class Place(NamedTuple):
 
     path: str
     record: str
-    """The record's name in the shape, or "" for the class."""
+    """The shape's name for the record that has this field, or "" if it is a field of the class."""
     key: str
-    """Its stored name, or its position in a record that is stored as an array."""
+    """The field's stored name, or its position in a record that is stored as an array."""
     siblings: dict[str, Type]
     """All fields of that record or class."""
 
@@ -121,12 +131,12 @@ class Place(NamedTuple):
 
     @property
     def field(self) -> str:
-        """The field of the class in which it lies."""
+        """The first step of the path, which is a field of the class: "users" for "users.home.city"."""
         return self.path.partition(".")[0]
 
     @property
     def table(self) -> str:
-        """The field of the class that holds its record, or "" if it is itself a field of the class."""
+        """The same as `field` for a place inside a record, but "" for a field of the class itself."""
         return self.field if self.record else ""
 
 
@@ -139,6 +149,8 @@ def compare(old: Shape, new: Shape) -> list[SchemaFinding]:
         if name in new.fields:
             found += _field_changes(old, new, name)
         elif name not in new.dropped:
+            # If just one new field has the same type, the advice names it. `str` leaves out the names of records, which
+            # are paths, and so would differ after a rename.
             added = new.fields.keys() - old.fields
             similar = [other for other in added if str(new.fields[other]) == str(old.fields[name])]
             new_name = similar[0] if len(similar) == 1 else "NEW_NAME"
@@ -148,7 +160,10 @@ def compare(old: Shape, new: Shape) -> list[SchemaFinding]:
 
 
 def paired_places(old: Shape, new: Shape) -> Iterator[tuple[Place, Place]]:
-    """Each field that either version has, in the class and in the records that both have."""
+    """Yield an old and a new `Place` for each field of either version, in the class and in the records that both have.
+
+    If a version lacks the field, the `type` of its place is None.
+    """
     for key in old.fields | new.fields:
         yield Place(key, "", key, old.fields), Place(key, "", key, new.fields)
     for field in new.fields:
@@ -170,7 +185,7 @@ def declares(shape: Shape, path: str) -> bool:
 
 
 def repair_advice(kind: str) -> str:
-    """How to get rid of the values that a new class cannot take. kind: that of the class's field."""
+    """How to get rid of the values that a new class cannot take. kind: "Table", "Queue", "Topic" or another field's."""
     if kind == "Table":
         return "first repair such rows with change_rows, in a release without this change"
     if kind == "Queue":
@@ -181,7 +196,11 @@ def repair_advice(kind: str) -> str:
 
 
 def _paired_records(old: Shape, new: Shape, field: str) -> dict[tuple[str, str], str]:
-    """Each record in a field of the class, with the record that now reads it, and the path that leads there."""
+    """Pair each old record in a field of the class with the new record that reads it.
+
+    The result maps the two names to the path of the pair. They can differ, because a record is named after the first
+    path that leads to it.
+    """
     if field not in old.fields or old.fields[field].kind != new.fields[field].kind:
         return {}
     check = _ReadCheck(old, new, field, Harm.UNREADABLE)
@@ -200,8 +219,9 @@ def misspelled_drops(old: Shape, new: Shape, removed: list[str]) -> Iterator[Sch
     for path in sorted({*new.dropped} - {*old.dropped}):
         outer, dot, name = path.rpartition(".")
         holders = old.holders(path)
+        # `known` gets the names that the user may have meant: the old fields of that record, or else of the class.
         known = {field for holder in holders for field in old.records[holder].fields} if outer else {*old.fields}
-        # The fields that the same record had earlier count as known too.
+        # The fields that the same record had earlier count too, even if another path leads to the record.
         for other in (*removed, *old.dropped):
             if other.rpartition(".")[0] == outer or {*holders} & {*old.holders(other)}:
                 known.add(other.rpartition(".")[2])
@@ -213,7 +233,7 @@ def misspelled_drops(old: Shape, new: Shape, removed: list[str]) -> Iterator[Sch
 
 def _field_changes(old: Shape, new: Shape, name: str) -> Iterator[SchemaFinding]:
     before, after = old.fields[name], new.fields[name]
-    # A counter is stored as a plain int is.
+    # "value" is the kind of a plain field. It may become a counter or the reverse, since both are stored as one number.
     if before.kind != after.kind and {before.kind, after.kind} != {"value", "Counter"}:
         yield SchemaFinding(name, Harm.HIDES, f"{before} became {after}", MIGRATE)
     elif before.kind == "Table" and _key_form(before.of[0]) != _key_form(after.of[0]):
@@ -224,7 +244,10 @@ def _field_changes(old: Shape, new: Shape, name: str) -> Iterator[SchemaFinding]
 
 
 def _key_form(key: Type) -> object:
-    """Return a value that is equal for two types of keys if the store spells their keys alike."""
+    """Return a value that is equal for two types of keys if the store spells their keys alike.
+
+    An enum is spelled like its members' values, and a UUID or a date like the str with the same text.
+    """
     if key.kind == "tuple":
         return [*map(_key_form, key.of)]
     kind = _plain_kind(key.options()[0])
@@ -237,18 +260,27 @@ def _plain_kind(kind: Type) -> str:
 
 
 class _ReadCheck:
-    """What goes wrong when code of one shape reads what code of another has written to a field of the class."""
+    """What goes wrong when code of one shape reads what code of another has written to a field of the class.
+
+    The check walks both types side by side. `_values` pairs each member of the written type with a member of the
+    reading type that `_can_read` it, and reports a `_misfit` if there is none. `_parts` then goes one level down.
+
+    harm: UNREADABLE for an upgrade, in which the old class is the writer, or ROLLBACK if the new class is the writer.
+    """
 
     def __init__(self, writer: Shape, reader: Shape, field: str, harm: Harm) -> None:
         self._writer, self._reader, self._field, self._harm = writer, reader, field, harm
         self._is_upgrade = harm is Harm.UNREADABLE
         """Whether the reader is the new class. If not, this is the check of a rollback."""
         self._dropped = reader.dropped_in(field)
+        """The fields that the reader drops, each as the name of a record and that of its field."""
         self.seen: dict[tuple[str, str], str] = {}
-        """The path of each pair of a written and a reading record. A pair is compared once, as it may hold itself."""
+        """The path at which each pair of a written and a reading record was met. A pair is compared only once, because
+        a record that holds itself would otherwise keep the check going for ever."""
 
     def findings(self) -> Iterator[SchemaFinding]:
         field = self._field
+        # A table has two inner types, for its keys and its rows. Any other field has one.
         for written, read in zip(self._writer.fields[field].of, self._reader.fields[field].of, strict=False):
             yield from self._values(written, read, field)
 
@@ -270,8 +302,8 @@ class _ReadCheck:
             return self._unknown_option(option, path)
         if self._is_upgrade:
             return self._unreadable_type(option, old=written, new=read, path=path)
-        # In a rollback, the old class is the reader. If the new type takes all old values, as when `int` becomes
-        # `int | None`, the field can stay.
+        # In a rollback, `read` is the old type and `written` the new one. If the new type takes all old values, as when
+        # `int` becomes `int | None`, two releases will do. Otherwise the data has to move to a new field.
         is_wider = all(_is_kind_read(old, written.options()) for old in read.options())
         return SchemaFinding(path, self._harm, f"{read} became {written}", _TWO_RELEASES if is_wider else MIGRATE)
 
@@ -289,8 +321,8 @@ class _ReadCheck:
 
     def _unreadable_type(self, option: Type, *, old: Type, new: Type, path: str) -> SchemaFinding:
         """Make the finding for a new type that cannot read `option`, which is a member of the old type."""
-        # Bytes are stored as text. So if `str` becomes `bytes` or the reverse, an old value may be misread without any
-        # error.
+        # Bytes are stored as text. So an old value may be misread without any error: a `str` if the new type reads
+        # bytes, and `bytes` if it does not.
         reads_bytes = any(reader.kind == "bytes" for reader in new.options())
         is_silent = option.kind == ("str" if reads_bytes else "bytes")
         # If the old type takes all new values, as when `int | None` becomes `int`, the present release can repair the
@@ -300,26 +332,30 @@ class _ReadCheck:
         return SchemaFinding(path, self._harm, f"{old} became {new}", advice, is_silent=is_silent)
 
     def _can_read(self, written: Type, read: Type) -> bool:
-        """Whether two types fit, whatever their parts are."""
+        """Whether `read` takes the outermost level of `written`. Neither is a union, and `_parts` looks inside."""
         if written.kind == "record":
             record = self._writer.records[written.name]
             # A dict can read a record that is stored as an object, and a list one that is stored as an array.
             if read.kind != "record":
                 return read.kind == ("dict" if record.positions is None else "list")
+            # Another record can read it if no tag contradicts, and both are objects or both are arrays.
             other = self._reader.records[read.name]
             has_its_tags = all(other.tags().get(name, tag) == tag for name, tag in record.tags().items())
             return has_its_tags and (record.positions is None) == (other.positions is None)
+        # A member reads only the same value, which is its `name`, and a tuple only a tuple of the same length.
         if read.kind in ("member", "tuple"):
             return (written.kind, written.name, len(written.of)) == (read.kind, read.name, len(read.of))
+        # `limits` are constraints such as `max_length`. The writer must have kept to each of the reader's.
         return _is_kind_read(written, (read,)) and all(
             _is_within(name, written.limits.get(name), limit) for name, limit in read.limits.items()
         )
 
     def _likeness(self, written: Type, read: Type) -> tuple[int, ...]:
-        """Rank a member of a union that could read a type. The highest rank is taken to be its new version.
+        """Rank `read` among the members of a union that could read `written`. The highest is taken to be its successor.
 
         A shape has no names of classes. So among records, the best one shares the most field names, then has the most
-        fields of the same type, and then has the fewest fields.
+        fields of the same type, and then has the fewest fields. Any record ranks above a dict or a list. Types other
+        than records rank by whether they look the same, and then by whether the records in them have the same names.
         """
         if not written.kind == read.kind == "record":
             return 0, str(written) == str(read), written == read
@@ -333,7 +369,7 @@ class _ReadCheck:
             if (written.name, read.name) not in self.seen:
                 self.seen[written.name, read.name] = path
                 yield from self._records(self._writer.records[written.name], read.name, path)
-        elif written.kind == "record":
+        elif written.kind == "record":  # A dict or a list reads it, whose item type has to read each of the fields.
             for name, kind in sorted(self._writer.records[written.name].fields.items()):
                 yield from self._values(kind, read.of[-1], f"{path}.{name}")
         else:
@@ -349,7 +385,8 @@ class _ReadCheck:
         read = self._reader.records[reader]
         # In an array, a field that has moved would silently get the value of another.
         for position, name in enumerate(written.positions or ()):
-            place = read.place_of(name)  # It is the name itself if the reader has no such field.
+            # This is the field's position in the reader, or the name itself if the reader has no such field.
+            place = read.place_of(name)
             if self._is_upgrade and place not in (name, str(position)):
                 change = f"{name} has moved to position {place}"
                 yield SchemaFinding(
@@ -363,7 +400,8 @@ class _ReadCheck:
                 yield from self._values(kind, read.fields[name], f"{path}.{name}")
             else:
                 yield from self._unknown(written, read, path, name, is_dropped=(reader, name) in self._dropped)
-        # In an upgrade, it is enough that the field was optional, because the old rows may be older than the field.
+        # A row may lack a field that the reader requires. In an upgrade, that is so even if the writer had it as an
+        # optional field, because some rows may be older than the field. In a rollback, only a missing field counts.
         for name in read.required:
             if self._is_upgrade and name not in written.required:
                 yield SchemaFinding(
@@ -376,7 +414,13 @@ class _ReadCheck:
     def _unknown(
         self, written: RecordShape, read: RecordShape, outer: str, name: str, *, is_dropped: bool
     ) -> Iterator[SchemaFinding]:
-        """The finding, if any, for a written field that the reading record lacks. outer: the record's path."""
+        """The finding, if any, for a written field that the reading record lacks. outer: the record's path.
+
+        the reader                in an upgrade, the field is gone    in a rollback, the field is new
+        drops the field           fine, as the user has said so       old code would erase its values
+        forbids unknown fields    old rows cannot be read             new rows cannot be read
+        does neither              its values are hidden               fine, as old code keeps unknown fields
+        """
         path = f"{outer}.{name}"
         if not self._is_upgrade:
             if is_dropped:
@@ -425,7 +469,11 @@ def _is_kind_read(written: Type, readers: tuple[Type, ...]) -> bool:
 
 
 def _is_within(name: str, written: str | None, read: str) -> bool:
-    """Whether a writer's constraint is at least as strict as a reader's."""
+    """Whether a writer's constraint is at least as strict as a reader's.
+
+    name: the constraint, such as "max_length". `written` and `read` are its values, and None means that there is none.
+    A value that is no numeric bound has to stay the same, because we cannot tell which of two is stricter.
+    """
     if written is None or name in ("multiple_of", "pattern", "tz"):
         return written == read
     try:

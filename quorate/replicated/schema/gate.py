@@ -6,19 +6,23 @@ client's loop and is shared by all waiting calls. From then on, a call only has 
     from              when                                                        to
     UNCHECKED         the check passes                                            OPEN
     UNCHECKED         it finds a harmful change                                   REFUSED
-    UNCHECKED         no call has asked for it, and the class has never written   POSTPONED
+    UNCHECKED         no call is waiting, and no version has ever written         POSTPONED
     POSTPONED         the first call has it checked                               OPEN or REFUSED
     REFUSED           a later check passes, because the rows have been repaired   OPEN
     OPEN              a call sees that the store has been restored                UNCHECKED
 
-An outage gives no verdict, and so changes no state. The call fails as any call would, and the next one asks again.
+Every state but UNCHECKED is a *verdict*. A failed request, as in an outage, gives none and changes no state. The call
+fails as any call would, and the next one asks again. Any other error of the check is only logged, and the gate opens.
 
-The functions at the end answer for all gates of a client. `hosted` asks them for `is_ready()`, and the workers wait for
-them, so that a refused release gets neither requests nor jobs.
+A check can also begin without a call, because the functions at the end answer for all gates of a client. The workers
+wait for them, and `hosted` asks them in `is_ready()`, which answers the readiness *probes* of a load balancer. So a
+refused release gets neither jobs nor requests. Those checks also cover classes that the program has only imported.
+POSTPONED keeps such a check from writing anything for a class that may never be used.
 
 The check compares the class with the *registry*, which is the stored list of its earlier versions, also called its
-*shapes* (registry.py). A gate has one more job: after a program's first write, `note_writes` adds its class to that
-list, so that the next release has something to be compared with.
+*shapes* (registry.py). A version that is in the list passes at once, because this is only a restart. A gate has one
+more job: after a program's first write, `note_writes` adds its class to that list, so that the next release has
+something to be compared with.
 """
 
 from __future__ import annotations
@@ -53,16 +57,19 @@ from transport.telemetry.logs import logger
 
 _RECHECK_S: Final = 1.0
 _RECHECK_FACTOR: Final = 10
-"""A refusal holds for `_RECHECK_S`, plus so many times as long as its check took, because that may read many rows."""
+"""A refused class is checked again after `_RECHECK_S`, plus this many times the duration of its last check. A check may
+read many rows, and must not keep the servers busy."""
 _GRACE_S: Final = 0.15
-"""A caller waits this much past its time, since the error of the request itself says more than its own would."""
+"""A call waits this much longer than the client's timeout. The check's own request then times out first, and its error
+says more than the gate's would."""
 _FIRST_VERDICTS_S: Final = 0.5
+"""How long a starting process waits for its first checks, so that its first probe can already succeed."""
 _POLL_S: Final = 0.01
 _RESTORE_LEAP: Final = 50_000
-"""A restore continues at the time in microseconds (`Keyspace.begin_epoch`), so the revision leaps by more than this.
+"""A revision that leaps by more than this shows a restore, which sets the revision to the Unix time in microseconds.
 
-A process that has been idle for that many writes sees such a leap too. That costs it one needless request, and only in
-a store that has been restored before.
+A process that has been idle while others made that many writes sees such a leap too. That costs it one needless
+request, and only in a store that has been restored before, since no other store has revisions of that size.
 """
 _TRANSIENT_ERRORS: Final = (NoLeader, OutcomeUnknown, Overloaded, StoreFull, Unreachable)
 
@@ -79,9 +86,10 @@ class _GateState(Enum):
 class SchemaGate:
     """Whether one client may use one class. It must not refer to that client, which would then never be freed.
 
-    prefix: that of one instance of the class.
-    key: where the class's registry is; "" if the client may read none, and so cannot check. The gate then stays open.
-    is_stale: whether this is the gate `of_stale` of another one.
+    prefix: the prefix of the keys of one instance of the class.
+    key: the store's key of the class's registry. It is "" if the client may read no registry, and so cannot check. The
+        gate then stays open.
+    is_stale: whether this is another gate's second gate, `of_stale`, whose check needs no quorum.
     """
 
     def __init__(self, declared: ClassSchema, prefix: str, key: str, *, is_stale: bool = False) -> None:
@@ -97,7 +105,8 @@ class SchemaGate:
         self.of_stale = self if is_stale else SchemaGate(declared, prefix, key, is_stale=True)
         """A second gate, for the queries that must work without a quorum. Its check reads one server's copy.
 
-        That copy may be outdated, so its verdict does not count for this gate. But this gate opens and closes that one.
+        That copy may be outdated, so the second gate's verdict does not count for the main gate. But the main gate
+        opens the second one when its own check passes, and closes it after a restore.
         """
         self._task: asyncio.Task[Exception | None] | None = None
         self._check: StoreCheck | None = None
@@ -107,8 +116,8 @@ class SchemaGate:
         self._has_been_called = False
         """Whether a call has waited here. If not, only a probe or a worker has asked for the check."""
         self._has_seen_restore = False
-        """Whether the store has been restored under this process. Its next checks then do not count as the start of a
-        release."""
+        """Whether the store has been restored while this process ran. Its further checks then do not move its release
+        up to be the last one in the registry, as the check of a starting process does."""
         self._revision: float = 0 if key else inf
         """The latest revision at which the verdict is known to hold. It is infinity if the gate cannot check, so that
         no restore closes it."""
@@ -125,8 +134,8 @@ class SchemaGate:
     def holds_at(self, revision: int) -> bool:
         """Note the revision at which a call has read, and return whether the gate is still open.
 
-        If the revision has leapt as it does in a restore, this closes the gate, so that a new check has to pass.
-        PLAUSIBLE_US has the revisions that can be a time in microseconds.
+        After a restore, this closes the gate, so that a new check has to pass. We recognise a restore by two signs: the
+        revision has leapt, and it is so large that it can be a recent time in microseconds (PLAUSIBLE_US).
         """
         if revision > self._revision and self.is_open:
             if revision > self._revision + _RESTORE_LEAP and revision >= PLAUSIBLE_US.start:
@@ -145,20 +154,37 @@ class SchemaGate:
             submit(client, partial(self._begin, client))
 
     def _is_due(self) -> bool:
+        """Whether the gate is closed, no check is under way, and the pause after a refusal is over."""
         return not self.is_open and (self._task is None or self._task.done()) and monotonic() >= self._recheck_at
 
     async def _begin(self, client: Client) -> None:
+        """Start a check on the client's loop. We ask `_is_due` again, because several threads may have submitted this.
+
+        This never suspends, and is a coroutine only for `submit`.
+        """
         if self._is_due():
             self._check = StoreCheck(client, self.declared, self._prefix, is_stale=self._is_stale)
             self._task = spawn(client, self._run(client, self._check))
             self._task.add_done_callback(self._forget)
 
     def _forget(self, task: asyncio.Task[Exception | None]) -> None:
+        """Let go of a finished check, because it refers to the client. A later check may have taken its place."""
         if self._task is task:
             self._task = self._check = None
 
     async def wait(self, client: Client) -> None:
-        """Return once the class may serve. Time counts towards the timeout only while the servers do not answer."""
+        """Return once the class may serve. Time counts towards the timeout only while the servers do not answer.
+
+        Each pass of the loop begins a check, or joins the one that is under way. What follows depends on the check:
+
+        - It passes. The gate is open, and the loop ends.
+        - It refuses the class. The next pass raises the refusal.
+        - It meets an outage. The call that has begun the check fails. A call that has only joined it begins its own
+          check in the next pass, because it has not had its full timeout.
+        - It is postponed, because a probe began it before this call came. The next pass begins a real check.
+
+        We raise copies of the errors, so that a kept error gets no traceback, whose frames would refer to the client.
+        """
         began = monotonic()
         self._has_been_called = True
         while not self.is_open:
@@ -179,9 +205,9 @@ class SchemaGate:
             if task.cancelled():
                 raise Unreachable("the client is not connected, or was closed")
             error = task.result()
-            # A call that has joined another one's check begins its own instead of failing with that one.
             if error and has_begun_check:
-                if isinstance(error, OutcomeUnknown):  # That is about a write of the check. The call has not begun.
+                # OutcomeUnknown is about a write of the check. It would mislead the caller, whose call has not begun.
+                if isinstance(error, OutcomeUnknown):
                     raise NoLeader(self._timeout_message(client))
                 raise copy(error)
 
@@ -192,24 +218,25 @@ class SchemaGate:
         )
 
     async def _run(self, client: Client, check: StoreCheck) -> Exception | None:
-        """Run a check, and enter the state that it leads to. Returns the error of an outage."""
+        """Run a check, and enter the state that it leads to. An outage's error is returned, for `wait` to raise."""
         began, label = monotonic(), self.declared.cls.__name__
         try:
+            # No call needs the class and its registry is empty, so the program may never use it.
             if not (self._has_been_called or await check.has_shapes()):
-                self._enter(_GateState.POSTPONED)  # The program may never use this class.
+                self._enter(_GateState.POSTPONED)
                 return None
             await check.run(is_starting=not self._has_seen_restore)
         except HarmfulChange as error:
-            if str(error) != str(self.refusal):
+            if str(error) != str(self.refusal):  # The check is repeated, but the same refusal is logged only once.
                 _log.error("%s", error)
             self.refusal = error.with_traceback(None)  # Its frames refer to the client.
-            if not self.is_open:  # The main gate may have opened a stale one in the meantime.
+            if not self.is_open:  # If this is a second gate, its main gate may have opened it in the meantime.
                 self._enter(_GateState.REFUSED)
             self._recheck_at = monotonic() + _RECHECK_S + _RECHECK_FACTOR * (monotonic() - began)
             return None
         except ClientError as error:
             return error.with_traceback(None)
-        except Exception as error:  # Such as a list in the format of a later release. It is no reason to refuse.
+        except Exception as error:  # The registry may be in a later Quorate's format, which is no reason to refuse.
             _log.warning("could not compare %s with the stored data: %r", label, error)
         self.refusal = None
         self._revision = check.revision
@@ -223,9 +250,10 @@ class SchemaGate:
 
     def note_writes(self, client: Client, prefix: str, written: Collection[str]) -> None:
         """Add the class to the registry in the background, the first time that a call has written below `prefix`."""
-        if not self.is_open:  # After a restore, the entry would let the class pass its new check as a restart.
+        # A restore has closed the gate. If we added the class now, its new check would find it listed, and pass it.
+        if not self.is_open:
             return
-        # uWSGI's master must have no thread when it forks.
+        # uWSGI's master does no background work, because it must have no thread when it forks.
         if self.is_stored or is_uwsgi_master() or not any(key.startswith(prefix) for key in written):
             return
         with suppress(ClientError):  # The call has committed, so nothing here may make it fail.
@@ -242,7 +270,10 @@ class SchemaGate:
 
 
 class SchemaUnchecked(BaseException):
-    """Stops a method that has used a class without a verdict. Its caller waits for that, and runs it again."""
+    """Stops a run that has met a closed gate, as when it calls another class or reads a restored store.
+
+    The backend waits at `gate`, and repeats the call. An `except Exception` in the method does not catch this.
+    """
 
     def __init__(self, gate: SchemaGate) -> None:
         self.gate = gate
@@ -260,7 +291,7 @@ class _ClientGates:
         """Whether there has been a moment at which each class had passed or plainly fitted. It never becomes False
         again."""
         self.plainly_fitting: set[ClassSchema] = set()
-        """The classes that will pass their check, as `look_ahead` has found."""
+        """The classes that *plainly fit*: `look_ahead` has seen, without reading rows, that their check will pass."""
 
 
 _clients: Final[WeakKeyDictionary[Client, _ClientGates]] = WeakKeyDictionary()
@@ -273,7 +304,7 @@ def _of(client: Client) -> _ClientGates:
 
 
 def schema_gate_of(client: Client, declared: ClassSchema, prefix: str) -> SchemaGate:
-    """The gate for an instance. The instances share one, unless the client's key is limited to some of them."""
+    """Return the gate for an instance. All instances share one, unless the client's key file allows only some."""
     granted = granted_prefixes(client)
     # The registry can be at one of three keys: outside the class's prefix, inside that, or inside the instance's. We
     # take the first that the client may read, because a program that lists or watches its class's prefix should not
@@ -284,9 +315,12 @@ def schema_gate_of(client: Client, declared: ClassSchema, prefix: str) -> Schema
 
 
 def are_schemas_checked(caller: AnyClient) -> bool:
-    """Whether the program may serve with this client. It begins the checks that are due.
+    """Answer a probe: whether the program may serve with this client. This also begins the checks that are due.
 
-    The first time, a blocking client waits briefly for their verdicts, because otherwise each worker that a web server
+    The answer is False until each class has passed, been postponed or plainly fits. From then on, it is False only
+    while a class is refused, or while the client is not connected.
+
+    The first time, a blocking client waits briefly for the verdicts, because otherwise each worker that a web server
     replaces would fail a probe. An asyncio client cannot wait here, and relies on `look_ahead` instead.
     """
     try:
@@ -294,7 +328,7 @@ def are_schemas_checked(caller: AnyClient) -> bool:
         if isinstance(client, AsyncMemoryClient):
             return True
         gates = _of(client)
-        if not gates.has_been_ready:
+        if not gates.has_been_ready:  # A class that has had no call yet has no gate, so we make one for it.
             for declared, prefix in _classes_to_expect({used.name for used in gates.by_class.copy()}):
                 schema_gate_of(client, declared, prefix)
         waiting = _begin_due_checks(client)
@@ -307,7 +341,8 @@ def are_schemas_checked(caller: AnyClient) -> bool:
             waiting = _begin_due_checks(client)
     except Unreachable:
         return False
-    # A class that is imported later must not take a replica out of service for the moment of its check.
+    # The flag stays set, so that a class which is first used later does not take a replica out of service for the
+    # moment of its check.
     gates.has_been_ready = gates.has_been_ready or all(gate.declared in gates.plainly_fitting for gate in waiting)
     return gates.has_been_ready and not any(gate.refusal for gate in waiting)
 
@@ -330,11 +365,13 @@ async def look_ahead(client: Client, *, waits: bool) -> None:
 
 
 def _classes_to_expect(used_names: set[str]) -> list[tuple[ClassSchema, str]]:
-    """The classes that the program will probably use beside these names, each with its default instance's prefix.
+    """Return the classes that the program will probably use, each with its default instance's prefix.
 
-    A program may make its objects only in its requests, so a class without any object counts too. Among several classes
-    of one name, some may be there only for a migration or a test. We prefer those with an object, and then a subclass
-    to its base. If that leaves more than one, we expect none.
+    used_names: the stored names (`name=`) to leave out, because their classes have gates already.
+
+    A class `is_bound` once the program has made an object of it. But a program may do that only in its requests, so any
+    imported class counts. Among several classes of one name, some may be there only for a migration or a test. We
+    prefer those that are bound, and then a subclass to its base. If that leaves more than one, we expect none.
     """
     by_name: dict[str, list[ClassSchema]] = defaultdict(list)
     for declared in DECLARED.copy():
@@ -364,7 +401,10 @@ def has_refusal(client: Client) -> bool:
 
 
 async def until_schemas_checked(client: Client) -> None:
-    """Wait until no class of a client is in doubt. A refused release must leave the background work to the old one."""
+    """Wait until each gate of a client has a verdict and none is refused, or until the client is closed.
+
+    Workers call this, because a refused release must leave the background work to the old one.
+    """
     pause_s = _POLL_S
     with suppress(Unreachable):
         while client.is_open and _begin_due_checks(client):

@@ -1,15 +1,16 @@
 """The questions that the rules of compatibility.py ask of one stored value.
 
 If the default of `users.role` has changed, the question is `lacks_field`: only a row without a role reads the default.
-Each predicate takes the row's key, or None for a plain field, and its JSON. It returns True if the change harms the
-row.
+Each predicate takes the row's key and its JSON, and returns True if the change harms the row. The key is the stored
+text after the table's prefix, or None if the value has no such key, as for a plain field.
 
 Some predicates take further arguments first, which compatibility.py binds with `partial`. Those of `RowPredicates`
 decode a row with the new class and encode it again. They then compare the `stored` JSON with that `read` JSON, which
 shows what the class has made of each value.
 
 The class's shape leads the way through a row (quorate/replicated/encoding/shapes.py). The last of a field's inner
-types, `of[-1]`, is that of its rows, and `of[0]` is that of a table's keys.
+types, `of[-1]`, is that of its rows, and `of[0]` is that of a table's keys. A *tree* is decoded JSON, a *record* is a
+dataclass, a Pydantic model or the like, and a *member* is one of an enum or a `Literal`.
 """
 
 from __future__ import annotations
@@ -37,6 +38,7 @@ from storage.kv.messages.row_keys import SEPARATOR
 RowPredicate: TypeAlias = Callable[[str | None, bytes], bool]
 
 _ABSENT: Final = object()
+"""Stands for a field that a record lacks, or a value that cannot be compared."""
 _SPELLED_IN_SEVERAL_WAYS: Final = (datetime, time, timedelta, UUID, Decimal)
 _JSON_KINDS: Final = {"None": type(None), "bool": bool, "int": int, "float": float, "str": str}
 
@@ -65,22 +67,23 @@ class ShapePredicates:
         return any(value is _ABSENT for value in self._values(_tree_of(raw)))
 
     def has_content(self, _key: str | None, raw: bytes) -> bool:
-        """Whether the row has anything there but None or an empty value."""
+        """Whether the row has anything at the path but None or an empty value."""
         return any(value not in (_ABSENT, None, "", [], {}) for value in self._values(_tree_of(raw)))
 
     def has_text(self, _key: str | None, raw: bytes) -> bool:
-        """Whether the row has a text there that is not empty, at any depth. Bytes are stored as text."""
+        """Whether the value at the path has a text that is not empty, at any depth. Bytes are stored as text too."""
         values = self._values(_tree_of(raw))
         return any(isinstance(leaf, str) and leaf for leaf in _leaves(values, has_keys=False))
 
     def has_member(self, moved: dict[str, tuple[str, str]], members: set[str], key: str | None, raw: bytes) -> bool:
-        """Whether the row or its key has a member that has moved.
+        """Whether the row or its key has a value that has *moved*, so that it would be read as another member.
 
-        moved: the old and the new name of each such member, by its JSON.
-        members: the JSON of all old members.
+        moved: the JSON of each such value, with the name that it had and the name that it has now. If a stored 2 was
+            GUEST and would be ADMIN, this is {"2": ("GUEST", "ADMIN")}.
+        members: the JSON of all old members, whether they have moved or not.
         """
         values = [value for value in self._values(_tree_of(raw)) if value is not _ABSENT]
-        if key is not None and not self._holders:
+        if key is not None and not self._holders:  # The path is the table itself, so the enum may be that of its keys.
             values += self._values_in_key(key)
         for leaf in _leaves(values, has_keys=True):
             text = to_json(leaf).decode()
@@ -97,7 +100,8 @@ class ShapePredicates:
     def _values_in_key(self, key: str) -> list[Any]:
         """Return the values that a stored key may stand for, if its type has members of an enum.
 
-        We do not have the key's class here, so each part counts both as a text and as a number.
+        A stored tuple has its parts escaped and joined by SEPARATOR. We do not have the key's class here, so each part
+        counts both as a text and as a number.
         """
         # This searches the key's type at any depth, because a member may be a part of a tuple.
         if '"member"' not in to_json(self._field.of[0]).decode():
@@ -106,7 +110,10 @@ class ShapePredicates:
         return [*parts, *(int(part) for part in parts if part.isdecimal())]
 
     def _values(self, row: Any) -> list[Any]:
-        """What the row has at the path. A path that leads into no record stands for the whole row."""
+        """Return the values at the path: one for each record in the row, or _ABSENT if that record lacks the field.
+
+        There are several if the records are in a list, for example. A path such as "users" gives the whole row.
+        """
         if not self._holders:
             return [row]
         records = (found for name in self._holders for found in records_in(self._shape, self._field.of[-1], row, name))
@@ -114,12 +121,17 @@ class ShapePredicates:
 
 
 class RowPredicates(ShapePredicates):
-    """All predicates for one path, also those that decode a row. codec: that of the class's field."""
+    """All predicates for one path, also those that decode a row.
+
+    codec: decodes the rows of the path's table or other field. For a table, its `key_of` decodes a stored key.
+    """
 
     def __init__(self, shape: Shape, path: str, codec: ValueCodec) -> None:
         super().__init__(shape, path)
         self._codec = codec
         types = [self._field, *(kind for record in shape.records.values() for kind in record.fields.values())]
+        # Searching the text of the types finds a kind at any depth. It also finds "time" in "datetime", which only
+        # gives `_differs` one more class to try.
         self._spellings = [cls for cls in _SPELLED_IN_SEVERAL_WAYS if cls.__name__.lower() in str(types).lower()]
         """The classes in the shape whose equal values may be different texts, such as "1.5" and "1.50"."""
 
@@ -130,14 +142,17 @@ class RowPredicates(ShapePredicates):
         return []
 
     def misfits_type(self, key: str | None, raw: bytes) -> bool:
-        """Whether the key or the value at the path fails under its new type, or is read as something else."""
+        """Whether the key or the value at the path fails under its new type, or is read as something else.
+
+        We can decode only a whole row, which may fail because of another field. The advice for this path would then not
+        help. So we first let a value pass if the shape alone shows that it fits.
+        """
         if key is not None and self._codec.key_of and not self._holders:
             try:
                 self._codec.key_of(key)
             except Exception:  # An enum's own code may raise anything.
                 return True
         stored = _tree_of(raw)
-        # If a row fails for another reason, then the advice for this field would not help.
         if self._surely_fits(stored):
             return False
         rewritten = _rewritten(self._codec, raw)
@@ -163,18 +178,22 @@ class RowPredicates(ShapePredicates):
             return False
         if not self._has_changed_value(defaults, tree_of(raw), tree_of(read)):
             return False
-        # A value that differs at each reading has not been converted, so we read once more and leave those out.
+        # A field that is encrypted anew each time looks changed too. So we read once more, and leave out the values in
+        # which the two readings differ.
         again = tree_of(self._codec.rewritten(raw))
         return self._has_changed_value(defaults, tree_of(raw), _stable_part(tree_of(read), again))
 
     def is_missed(self, _key: str | None, raw: bytes) -> bool:
         """Whether an index has the row under another value than the class reads."""
+        # This is None if no index of the table can miss a row. Nor does an index miss a row that is read as it is
+        # stored, and an unreadable row is left to the other predicates.
         missed = missed_rows(self._codec)
         if missed is None or _rewritten(self._codec, raw) in (None, raw):
             return False
-        return missed.report(raw, self._codec.decode(raw, ""))
+        return missed.report(raw, self._codec.decode(raw, ""))  # This also logs a warning for each such index.
 
     def _has_changed_value(self, defaults: list[tuple[Place, Any]], stored: Any, read: Any) -> bool:
+        """Whether a field that the row lacks is read as another value than its default, or a stored value differs."""
         for place, default in defaults:
             stored_records = records_in(self._shape, self._field.of[-1], stored, place.record)
             read_records = records_in(self._shape, self._field.of[-1], read, place.record)
@@ -185,11 +204,15 @@ class RowPredicates(ShapePredicates):
 
     def _surely_fits(self, row: Any) -> bool:
         """Whether the shape alone shows that each value at the path is valid for its new type."""
+        # These are the field's types in the records that have it, or the row's type if the path has no dot.
         kinds = [self._shape.records[name].fields.get(self._name) for name in self._holders] or [self._field.of[-1]]
         return all(kind and _is_plainly_of(kind, value) for kind in kinds for value in self._values(row))
 
     def _has_lost_keys(self, stored: Any, read: Any) -> bool:
-        """Whether a dict has become a record that has none of its keys."""
+        """Whether a stored dict is read as a record that has none of its keys, and so consists only of defaults.
+
+        `_differs` overlooks that, because it compares only the keys that both sides have.
+        """
         if isinstance(stored, list) and isinstance(read, list):
             return any(map(self._has_lost_keys, stored, read))
         return isinstance(stored, dict) and isinstance(read, dict) and bool(stored) and stored.keys().isdisjoint(read)
@@ -201,14 +224,16 @@ class RowPredicates(ShapePredicates):
         if isinstance(stored, dict) and isinstance(read, dict):
             return any(self._differs(stored[name], read[name]) for name in stored.keys() & read)
         if isinstance(stored, list) and isinstance(read, list):
-            # A set may have changed its order, and a record in an array may have gained or lost fields.
+            # Another length is a change, unless the list may be a record that is stored as an array (`positions`),
+            # which can gain or lose fields.
             has_arrays = any(record.positions for record in self._shape.records.values())
             if len(stored) != len(read) and not has_arrays:
                 return True
+            # The list may be a set, so the same items in another order are no change. `canonical` ignores the order.
             return canonical(stored) != canonical(read) and any(map(self._differs, stored, read))
         if isinstance(stored, dict | list) or isinstance(read, dict | list):
             # The form has changed, as from "a,b" to ["a", "b"]. Only a validator that was written for the old form does
-            # that, so it is no harm. It is one if a collection has become None, or the reverse.
+            # that, so the change is intended. It counts only if a collection has become None, or the reverse.
             return None in (stored, read)
         # Two texts may spell the same time or number, so we compare them as the first class that parses both.
         for cls in self._spellings:
@@ -218,14 +243,20 @@ class RowPredicates(ShapePredicates):
 
 
 def _tree_of(raw: bytes) -> Any:
-    """Decode a row, or return _ABSENT if it is no JSON, as can happen with a failed job or a row from `kv put`."""
+    """Decode a row, or return _ABSENT if it is no JSON, as can happen with a failed job or a row from `kv put`.
+
+    For such bytes, `tree_of` returns a marker of its own, which we recognise by its type.
+    """
     tree = tree_of(raw)
     return tree if isinstance(tree, dict | list | str | int | float | None) else _ABSENT
 
 
 @lru_cache(maxsize=1)
 def _rewritten(codec: ValueCodec, raw: bytes) -> bytes | None:
-    """A row as the class would store it again, or None if it cannot read the row. Several predicates ask that."""
+    """Return a row as the class would store it again, or None if the class cannot read it.
+
+    All predicates get one row before they get the next, so a cache of one entry has each row decoded only once.
+    """
     try:
         return codec.rewritten(raw)
     except Exception:  # A record's own code may raise anything.
@@ -233,11 +264,15 @@ def _rewritten(codec: ValueCodec, raw: bytes) -> bytes | None:
 
 
 def records_in(shape: Shape, kind: Type, tree: Any, name: str) -> Iterator[Any]:
-    """The records with this name in some decoded JSON of a type."""
+    """Yield each record that the shape calls `name` within `tree`, which is a decoded value of the type `kind`.
+
+    Each record comes as a dict. If it is stored as an array, its keys are "0", "1" and so on, as in the shape.
+    """
     if not isinstance(tree, dict | list):
         return
     parts: dict[str, Any] = tree if isinstance(tree, dict) else {str(index): item for index, item in enumerate(tree)}
     for option in kind.options():
+        # A collection has one type for all its items, except for a tuple. A scalar has no inner types, and is skipped.
         if option.kind != "record":
             for index, item in enumerate(parts.values() if option.of else ()):
                 inner = option.of[-1]
@@ -281,7 +316,7 @@ def _is_plainly_of(kind: Type, value: Any) -> bool:
 
 
 def _stable_part(read: Any, again: Any) -> Any:
-    """A tree without the values that differ each time that they are written, such as an encrypted text."""
+    """Return `read` with _ABSENT wherever a second reading, `again`, has another value."""
     if isinstance(read, dict) and isinstance(again, dict):
         return {name: _stable_part(item, again.get(name)) for name, item in read.items()}
     if isinstance(read, list) and isinstance(again, list):

@@ -1,7 +1,9 @@
 """The source files from which a class gets its defaults and its validators.
 
-Values alone cannot tell a restart from a release: a default of 9 may come from an edit, or from the environment. So the
-registry notes a digest of these files for each release that has served. A change without an edit counts as a restart.
+A new release is checked against the stored data, but a restart must never be refused. Values alone cannot tell the two
+apart: a default that is now 9 may come from an edit, or from the environment. So the store's list of releases has a
+digest of these files for each release that has served. A process with such a digest counts as a restart, even if its
+defaults differ.
 
 The files have a second use. `mentions` and the `spells_out` methods search their text, because a default that the
 source spells out is a constant, and is neither a secret nor random.
@@ -25,7 +27,8 @@ from weakref import WeakKeyDictionary
 
 _DIGEST_CHARS: Final = 12
 _IMPORT: Final = re.compile(r"^(?:from ([\w.]+) )?import (\([^)]*\)|.*)", re.MULTILINE)
-"""Finds the imports that are not indented. Only those count, because every process has surely made them."""
+"""Finds the imports that are not indented, and captures what follows `from` and `import`. An import inside a function
+may have run in one process and not in another, so it would give the same release two digests."""
 
 
 class _SourceFile(NamedTuple):
@@ -42,7 +45,8 @@ _files: Final[WeakKeyDictionary[ModuleType, _SourceFile]] = WeakKeyDictionary()
 class SourceFiles:
     """The modules that define some classes, and all that they import, as far as the program's own code goes.
 
-    Make the first one for a class when the class is defined, so that the files are those that Python has loaded.
+    Make a `SourceFiles` as soon as a class is defined, even if you need it only later. That caches the digests of the
+    files that Python has loaded, before a deploy can replace them.
     """
 
     def __init__(self, classes: Iterable[type]) -> None:
@@ -57,16 +61,17 @@ class SourceFiles:
             # An upgrade of Python or of Quorate is no release of the program.
             if name in digests or package == "quorate" or package in sys.stdlib_module_names:
                 continue
-            if not isinstance(module, ModuleType):
+            if not isinstance(module, ModuleType):  # `_imports_in` also lists names such as those of functions.
                 continue
             file = _file_of(module)
             digests[name] = file.digest
             # A module outside site-packages or dist-packages is the program's own, as is one in the package of one of
-            # the classes. We follow only the imports of those. A library that they import still counts in the digest.
+            # the classes. We follow only the imports of those. Of a library, only the imported file is in the digest.
             if package in own_packages or "-packages" not in _path_of(module):
                 self.own_modules[name] = module
                 waiting += file.imports
         self.digest = sha256(b"".join(sorted(digests.values()))).hexdigest()[:_DIGEST_CHARS]
+        """Identifies the release. It has no names of modules, so it stays the same if a file is run as `__main__`."""
 
     def mentions(self, text: str) -> bool:
         """Whether the program's files have this text. If so, it is neither a secret nor random."""
@@ -74,7 +79,11 @@ class SourceFiles:
         return any(encoded in content for content in self._contents)
 
     def spells_out(self, texts: list[str]) -> bool:
-        """Whether the program's files have a list or a tuple of these texts, or of members with these names."""
+        """Whether the program's files have a list or a tuple that begins with these texts, in this order.
+
+        For ["red", "blue"], the pattern finds `["red", "blue"]` and also `(Color.RED, Color.BLUE)`, because it ignores
+        case, and allows names, dots, spaces and quotes around each text.
+        """
         items = (rf"[\w.\s'\"]*?{re.escape(text)}[\w.\s'\"]*" for text in texts)
         pattern = re.compile(f"[\\[(]{','.join(items)}".encode(errors="replace"), re.IGNORECASE)
         return any(pattern.search(content) for content in self._contents)
@@ -114,13 +123,17 @@ def _file_of(module: ModuleType) -> _SourceFile:
         return _files[module]
     content = _content_of(module)
     file = _SourceFile(sha256(content).digest(), _imports_in(content.decode(errors="replace"), module), spec)
-    if content:
+    if content:  # A file that could not be read is tried again next time.
         _files[module] = file
     return file
 
 
 def _imports_in(source: str, module: ModuleType) -> list[str]:
-    """All names that may be those of imported modules."""
+    """Return all names that may be those of imported modules.
+
+    `from shop import rows` gives "shop" and "shop.rows", because the text does not show whether `rows` is a module. The
+    caller ignores the names that are not in `sys.modules`.
+    """
     found = []
     for origin, listed in _IMPORT.findall(source):
         names = re.findall(r"[\w.]+", listed)

@@ -2,23 +2,27 @@
 
 `StoreCheck.run` has these steps:
 
-1. It reads the registry. A release that has served before passes at once, because this is a restart or a rollback.
+1. It reads the *registry*, which is the stored list of the class's versions (registry.py). A release that has served
+   before skips steps 2 and 3, because this is a restart or a rollback.
 2. It compares any other release with the last one (compatibility.py). Only if that shows a risk does it read the rows
    of the affected fields, in all instances that the client may read.
 3. It has the servers enforce each new unique index, unless rows share a value there.
-4. It adds the release to the registry, so that the next process skips steps 2 and 3.
+4. It records the release in the registry, so that the next process is a restart. A program that the registry does not
+   know yet is usually left out, and gate.py adds it after its first write.
 
-An index is unique for the servers once it has its *unique flag*, which is an empty key beside its definition.
+A *finding* is one harm of the change. A *risk* is a finding that counts only if the data confirms it: its `is_shown_by`
+tests a value of its `field`. A risk without a field always counts, and one without a test is confirmed by an instance
+that lacks the field.
 
-A flag covers one table of one instance. A *rule* (`add_rules`) has the servers keep an index unique in all instances of
-the class, also in those that have no rows yet.
-
-The *registry* is the stored list of the class's versions (registry.py). A *risk* is a finding that counts only if the
-data confirms it: its `is_shown_by` tests a value of its `field`. A risk without a field always counts, and one without
-a test is confirmed by an instance that lacks the field.
+The servers learn of an index from three kinds of key. They build the index once its *definition* is stored beside its
+table. They keep it unique once it also has its *unique flag*, which is an empty key beside the definition. Both cover
+one table of one instance. A *rule* is a key of the whole class, which has the servers give the definition and the flag
+to all instances, also to those that have no rows yet. An `IndexLayout` is an index as the class declares it, and a
+`StoredIndex` is that index in one instance.
 
 All reads are a `Fetch(keys, pages, counts)`, in which a page is `(start, end, reverse, limit)`, and a count is a range
-of keys.
+of keys. The answer has a value and a revision for each key, the rows and whether more follow for each page, and a
+number for each count.
 """
 
 from __future__ import annotations
@@ -54,7 +58,9 @@ T = TypeVar("T")
 
 _PAGE_ROWS: Final = 500
 _INDEXES_AT_ONCE: Final = 32
+"""A class may have thousands of instances, so one request, or one round of searches, covers only so many indexes."""
 _NAMED_PAIRS: Final = 5
+"""A refusal names at most so many pairs of rows that share a unique value."""
 _FIRST_PROGRESS_S: Final = 1.0
 _PROGRESS_S: Final = 5.0
 
@@ -62,17 +68,20 @@ _log = logger("quorate.calls")
 
 
 class StoreCheck:
-    """One look at the store, on the client's loop. prefix: that of any instance.
+    """One check of a class against the store, on the client's loop.
 
-    is_stale: whether it reads one server's copy, which needs no quorum. It then writes nothing, unless it
-        meets a new unique index.
+    declared: the class of this process. Its `entry` describes it in the registry's form, and `entry.by` is its name.
+    prefix: the prefix of the keys of one instance of the class.
+    is_stale: whether the check reads one server's copy, which needs no quorum. It then writes nothing, unless it meets
+        a new unique index.
     """
 
     def __init__(self, client: Client, declared: ClassSchema, prefix: str, *, is_stale: bool) -> None:
         self._client, self._declared, self._prefix, self._is_stale = client, declared, prefix, is_stale
         granted = granted_prefixes(client)
         self._keys = [key for key in shape_keys(prefix) if key.startswith(granted)]
-        """The keys of the registries that the client may read. It writes to the first one."""
+        """The keys of the registries that the client may read. There are up to three, because a client whose key file
+        limits it to the class or to one instance keeps a list inside that prefix. The check writes to the first key."""
         of_class = class_prefix(prefix)
         self._scope = of_class if of_class.startswith(granted) else prefix
         """The prefix whose rows are checked: that of all instances, unless the client may read only its own."""
@@ -90,22 +99,23 @@ class StoreCheck:
         return any(value for value, _ in await self._read_registries())
 
     async def _read_registries(self) -> list[Row]:
-        """The stored lists that the client may read, with the one that it writes first."""
+        """Return the value and the revision at each of `_keys`. The value is None if that list does not exist."""
         answer = await self._fetch(Fetch(self._keys, [], []))
         self.revision = answer.revision
         return answer.rows
 
     async def plainly_fits(self) -> bool:
-        """Whether the registry alone shows that `run` would pass. This writes nothing, and reads no rows."""
+        """Whether `run` would surely pass. This writes nothing and reads no rows, so False means only "not sure"."""
         registry = _registry_in(await self._read_registries())
+        # There is no release to compare with, or this very release has served before.
         if not registry.entries or self._declared.served_as(registry):
             return True
         check = CompatibilityCheck(self._declared, registry)
         if check.risks(self._declared.accepted):
             return False
-        if check.has_same_fields:
+        if check.has_same_fields:  # Only code was edited, and no field, index or default.
             return True
-        # For these two, only the store can show whether `run` would refuse the class.
+        # Rows may share a value in a unique index, and a removed field may still have such an index in the store.
         if self._unique_indexes() or check.removed_from_rows():
             return False
         return not await self._new_unenforced(registry.entries)
@@ -113,7 +123,8 @@ class StoreCheck:
     async def run(self, *, is_starting: bool) -> None:
         """Raise HarmfulChange, or prepare the class for its calls.
 
-        is_starting: whether the release now begins to serve. It is False if the check is repeated after a restore.
+        is_starting: whether the release now begins to serve, and so becomes the last release in the registry. It is
+            False if a running process repeats the check after a restore.
         """
         declared = self._declared
         while True:
@@ -132,14 +143,17 @@ class StoreCheck:
                 except Conflict:
                     continue  # Another process has started at the same moment.
             break
-        # This tells the codecs which stored fields belong to earlier releases, and are not to be passed on.
+        # A record that replaces another keeps the stored fields that the class does not know, because they may be a
+        # newer release's. This tells the codecs which of those fields were removed instead, and must not be kept.
         declared.note_removed_fields(registry)
+        # A unique value that Quorate does not keep unique passes if it is not new, but each start warns of it.
         if is_starting and not self._is_stale:
             for finding in declared.unenforced:
                 if not finding.is_among(declared.accepted):
                     _log.warning("%s.%s", declared.entry.by, finding)
 
     async def _store(self, value: bytes, revision: int, *, is_starting: bool) -> None:
+        """Record the release in the list `value`. Raises Conflict if that list has changed since `revision`."""
         updated = self._declared.added_to(value, is_starting=is_starting)
         if updated:
             with suppress(StoreFull, Refused):  # The class may serve all the same. The next start checks it again.
@@ -155,6 +169,7 @@ class StoreCheck:
             risks, has_same_fields = check.risks(accepted), check.has_same_fields
             found |= await self._confirmed(risks)
             found |= await self._still_unique(check.removed_from_rows())
+        # `found` maps each finding to a text that points to an example, such as "; see 'KEY'", or to "".
         lines = [
             f'\n- {finding}{where} (if you intend this, add accept=["{finding.id}"])'
             for finding, where in found.items()
@@ -163,14 +178,18 @@ class StoreCheck:
         if lines:
             raise self._refusal(f"it does not fit the stored data. Change its class statement:{''.join(lines)}")
         self.brings_index |= bool(self._new_indexes(entries, is_unique=False))
-        # A stale check of a class without any entry sets no flags, because that would need a quorum.
+        # Setting flags needs a quorum, so a stale check does it only if the registry has an entry. With
+        # `has_same_fields`, an earlier release had the same indexes, and there is nothing new to enforce.
         may_flag = may_write(self._client, self._scope) and (entries or not self._is_stale)
         if not has_same_fields and self._unique_indexes() and may_flag:
             return await self._make_unique(entries) or bool(risks)
         return bool(risks)
 
     def _new_indexes(self, entries: list[SchemaVersion], *, is_unique: bool) -> list[tuple[str, IndexLayout]]:
-        """The indexes that no version has had, or has had as unique ones, each with its table."""
+        """Return the class's indexes that no entry has, each with its table's name.
+
+        With `is_unique`, only the entries' unique indexes count, so an index that has just become unique is new too.
+        """
         return [
             (table, layout)
             for table, codec in self._declared.codecs.items()
@@ -179,7 +198,7 @@ class StoreCheck:
         ]
 
     def _unique_indexes(self) -> list[tuple[str, IndexLayout]]:
-        """The indexes that the servers can keep unique, each with its table."""
+        """Return the unique indexes whose values the servers can take from the stored JSON, each with its table."""
         indexes = ((table, layout) for table, codec in self._declared.codecs.items() for layout in codec.indexes)
         return [(table, layout) for table, layout in indexes if layout.is_unique and layout.is_stored_as_indexed]
 
@@ -197,11 +216,14 @@ class StoreCheck:
         def has_had(entry: SchemaVersion, path: str) -> bool:
             if entry.reads or entry.traits:
                 return path in entry.facts.unenforced
+            # The entry is of 0.10.0 or earlier, so it is enough that its rows had the fields. The path of a unique
+            # combination is such as "users.team+name", and `holders` gives the records of the rows of "users".
             names = {*path.partition(".")[2].split("+")}
             return any(names <= entry.shape.records[record].fields.keys() for record in entry.shape.holders(path))
 
         found = [finding for finding in self._declared.unenforced if finding.id not in self._declared.accepted]
         all_keys = Fetch([], [], [(self._scope, prefix_end(self._scope))])
+        # The class has no registry, but it does have keys.
         if found and not entries and (await self._fetch(all_keys)).counts[0]:
             return {}
         return {finding: "" for finding in found if not any(has_had(entry, finding.path) for entry in entries)}
@@ -214,6 +236,7 @@ class StoreCheck:
         shown = await self._shown_by_values([risk for risk in risks if risk.is_shown_by])
         shown += await self._shown_by_absence([risk for risk in risks if risk.field and not risk.is_shown_by])
         for risk, key in shown:
+            # For a risk about a default factory, `confirmed` now calls the factory, and gives None if it is harmless.
             if finding := risk.confirmed():
                 found[finding] = f"; see {key!r}"
         return found
@@ -221,6 +244,8 @@ class StoreCheck:
     async def _shown_by_values(self, risks: list[SchemaRisk]) -> list[tuple[SchemaRisk, str]]:
         """Each risk that a stored value confirms, with the first such key."""
         shown: list[tuple[SchemaRisk, str]] = []
+        # These are the risks that no value has shown yet, by their field. `_values` looks at this same dict as it goes,
+        # and so skips the rest of a table once we have deleted its field.
         waiting: dict[str, list[SchemaRisk]] = {}
         for risk in risks:
             waiting.setdefault(risk.field, []).append(risk)
@@ -241,7 +266,10 @@ class StoreCheck:
         return shown
 
     async def _shown_by_absence(self, risks: list[SchemaRisk]) -> list[tuple[SchemaRisk, str]]:
-        """Each risk whose plain field an instance has not stored, with the first such instance."""
+        """Return each risk whose plain field some instance has not stored, with the first such instance's prefix.
+
+        Such an instance reads the field's default, and so is harmed if that changes.
+        """
         shown = []
         # A path's `folder` is the prefix of its instance. The dict keeps each once, in order.
         instances = [*{path.folder: None async for _, path, _ in self._values(())}] if risks else []
@@ -270,9 +298,9 @@ class StoreCheck:
                     yield key, path, value
             if not has_more:
                 return
-            start = rows[-1][0] + "\0"
+            start = rows[-1][0] + "\0"  # That is the first possible key after this page.
             if path and path.is_row and path.field not in fields:
-                start = prefix_end(path.table)  # Skip the rest of a table that nobody asks for.
+                start = prefix_end(path.table)  # The page ends in a table that nobody asks for, so we skip its rest.
             if monotonic() >= self._progress_at:
                 await self._show_progress(start)
 
@@ -291,12 +319,18 @@ class StoreCheck:
         return [*{path.table: path async for _, path, _ in self._values(()) if path.is_row}.values()]
 
     async def _still_unique(self, removed: list[str]) -> dict[SchemaFinding, str]:
-        """The removed fields that are still in a unique index, each with the key of such an index."""
+        """Return a finding for each removed field that the servers still keep unique, with the key of its index.
+
+        The servers would file each new row under the field's old default, and so refuse all but the first.
+
+        removed: paths such as "users.email".
+        """
         fields = sorted({path.partition(".")[0] for path in removed})
         if not fields:
             return {}
+        # `folders` maps each prefix under which definitions may be stored to the name of their table.
         folders = {table.index_folder: table.field for table in await self._tables() if table.field in fields}
-        # The rule of a class holds in tables that have no rows yet too.
+        # A rule also holds in the tables that have no rows yet. Only a client that may read the whole class sees it.
         if self._scope == class_prefix(self._prefix):
             folders |= {f"{self._scope}{RULES}{field}/": field for field in fields}
         found: dict[SchemaFinding, str] = {}
@@ -306,6 +340,7 @@ class StoreCheck:
                 stored = dict(rows)
                 for key, value in rows:
                     definition = definition_in(value)
+                    # A rule is always unique, and any other definition only with its flag.
                     if definition is None or not (is_rule(key) or key + UNIQUE_FLAG in stored):
                         continue
                     if finding := still_unique(self._declared.name, folders[folder], definition.parts, removed):
@@ -313,27 +348,34 @@ class StoreCheck:
         return found
 
     async def _make_unique(self, entries: list[SchemaVersion]) -> bool:
-        """Flag the indexes in each table that has rows; returns whether any is new. Duplicates raise HarmfulChange.
+        """Have the servers enforce the class's unique indexes, or raise HarmfulChange if rows share a value.
 
-        The servers enforce a flag only in a ready index, so the search that counts comes after the flags. But a first
-        search comes before them, because a flag refuses the old release's writes, and this process may be killed.
+        Returns whether any index had to be searched. The old release goes on writing meanwhile, so the order matters:
+
+        1. We store the missing definitions, wait for the builds, and search for duplicates. No flag is set yet, because
+           it would refuse some writes of the old release, and would stay if this process were killed.
+        2. We set the flags. From then on, no new duplicate can arise.
+        3. We search again, for the duplicates that were written between the first two steps.
+        4. We add the rules, which cover the instances that have no rows yet.
         """
         unique, indexes = self._unique_indexes(), list[StoredIndex]()
         for path in await self._tables():
             indexes += [stored_index(layout, path.table) for table, layout in unique if table == path.field]
         unflagged = {*await self._lacking(indexes, lambda index: index.unique_flag)}
         # A new index is searched even if it has its flag, because another process of this release may have set that and
-        # still be searching.
+        # still be searching. Without any entries we cannot tell which indexes are new, and go by the flags alone.
         new = {layout for _, layout in self._new_indexes(entries, is_unique=True)} if entries else set()
         indexes = [index for index in indexes if index in unflagged or index.layout in new]
         # Each new index gets a rule, even if no instance has rows for it yet. The first rows may be written after a
-        # rollback, by a release that does not know the index and would set no flag.
-        unused = [stored_index(layout, f"{self._prefix}{table}/") for table, layout in unique if layout in new]
+        # rollback, by a release that does not know the index and would set no flag. `add_rules` takes the index of any
+        # instance, so we use our own.
+        needing_rules = [stored_index(layout, f"{self._prefix}{table}/") for table, layout in unique if layout in new]
         if not indexes:  # Each table with rows has its flags already, so no search is needed.
-            await add_rules(self._client, () if self._is_stale else unused)
+            await add_rules(self._client, () if self._is_stale else needing_rules)
             return False
-        self._is_stale = False  # A lookup would flag the index, so even a stale query has to wait for this.
-        # The servers begin to build an index when its definition is stored.
+        # A stale check needs a quorum from here on. It cannot leave the search out, because the query that waits for it
+        # may look something up in the index, which would set the flag without any search.
+        self._is_stale = False
         await self._write(
             {index.key: index.definition.value for index in await self._lacking(indexes, lambda index: index.key)}
         )
@@ -348,11 +390,11 @@ class StoreCheck:
             unflagged = {*await self._lacking(indexes, lambda index: index.unique_flag)}
             await self._write({index.unique_flag: None for index in indexes if index not in unflagged})
             raise
-        await add_rules(self._client, [*indexes, *unused])
+        await add_rules(self._client, [*indexes, *needing_rules])
         return True
 
     async def _lacking(self, indexes: list[StoredIndex], key_of: Callable[[StoredIndex], str]) -> list[StoredIndex]:
-        """The indexes for which the store lacks a key."""
+        """Return the indexes for which the store lacks `key_of(index)`, such as the key of the definition or flag."""
         found = []
         for batch in _batches(indexes, _INDEXES_AT_ONCE):
             rows = (await self._fetch(Fetch([*map(key_of, batch)], [], []))).rows
@@ -364,7 +406,9 @@ class StoreCheck:
         for batch in _batches([*writes], _INDEXES_AT_ONCE):
             pairs = [(key, writes[key]) for key in batch]
             steps = [Delete(key) if value is None else Put(key, value) for key, value in pairs]
-            with suppress(StoreFull):  # Calls then scan the table, which keeps new values unique.
+            # If the store is too full for an index, calls scan the table instead, which keeps new values unique too.
+            # `decoded` raises the error that the answer may hold.
+            with suppress(StoreFull):
                 decoded(await Client.propose(self._client, ForStore(txn([], steps))), Answered)
                 self.heard_at = monotonic()
 
@@ -382,13 +426,14 @@ class StoreCheck:
             )
 
     async def _duplicates(self, index: StoredIndex) -> str:
-        """The first two rows that share a value, as a line of the error."""
+        """Wait until an index is built, and return a line that names the first two rows that share a value, or ""."""
         assert index.layout, "the class has declared it"
         start, end = index.span()
-        has_more = await becomes_ready(self._fetch, index)
-        with suppress(IndexUnready):  # Somebody has dropped it.
+        has_more = await becomes_ready(self._fetch, index)  # If the servers do not build it, there is no search.
+        with suppress(IndexUnready):  # Somebody has dropped the index during the search.
             while has_more:
-                # The answer has two rows that share a value, or else the last row that was compared.
+                # The answer has two rows that share a value, or else the last row that was compared. The next page
+                # begins with that row again, because its duplicate may be the row after it.
                 search = DuplicateFetch([], [(start, end, False, ROWS_READ_MAX)], [])
                 rows, has_more = (await self._fetch(search)).pages[0]
                 if len(rows) > 1:
@@ -413,6 +458,7 @@ class StoreCheck:
 
 
 def _registry_in(lists: list[Row]) -> Registry:
+    """Join the lists into one registry. The list that this client writes goes last, so its entries count as later."""
     return Registry.decode(*(value for value, _ in reversed(lists)))
 
 

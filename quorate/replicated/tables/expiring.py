@@ -1,8 +1,13 @@
 """The view of a table that is declared with `Table(expiring=True)`.
 
-An expiry belongs to a row, so a new row has none unless its writer states one. A login would last for ever after
-`sessions[new] = sessions.pop(old)`, and so would a session that expires just before a request saves it. So in such a
-table, only a call that states an expiry can create a row. The declaration is not stored, and no server knows of it.
+In such a table, an assignment can only replace a row, which keeps its expiry. Only `set` and `add` can create a row,
+and both demand `ttl_s`. Their default `...` means that it was left out, while None asks for a row that never expires.
+
+The reason is that an expiry belongs to a row, so a new row has none unless its writer states one. If an assignment
+could create a row, a login would last for ever after `sessions[new] = sessions.pop(old)`. So would a session that
+expires just before a request saves it.
+
+Only this view enforces the rule. The declaration is not stored, and no server knows of it.
 """
 
 from __future__ import annotations
@@ -39,6 +44,7 @@ class ExpiringTable(Table[K, V]):
     def update(self, other: Any = (), /, **more: Any) -> None:
         """Assign several rows, or none if one of them does not exist."""
         rows = dict(other, **more)
+        # This fetches all rows in one request, where the checks would make one each.
         self._rows.require([self._key + self._keys.encode(key) for key in rows])
         for key in rows:
             self._check_exists(key)
@@ -55,13 +61,18 @@ class ExpiringTable(Table[K, V]):
         return new_keys.take(lambda key: self._store(key, row, ttl_ms))
 
     def _store(self, key: Any, value: V, ttl_ms: int) -> None:
+        """Assign a row even if it does not exist, and have the commit set its expiry."""
         super().__setitem__(key, value)
         self._rows.writer(self._codec.label).expire(self._key + self._keys.encode(key), ttl_ms)
 
     def _check_exists(self, key: K) -> None:
-        """This reads the row, so a call runs again if the row expires before its commit."""
+        """Raise TypeError unless the row exists.
+
+        This counts as a read of the row. So if the row expires before the commit, the call runs again and raises then.
+        """
         rows, label, stored = self._rows, self._codec.label, self._key + self._keys.encode(key)
-        rows.before_write(label)
+        rows.before_write(label)  # A query gets the error that it may not write, and not the one below.
+        # If the read needs a fetch, that fetch can also bring the keys that a loop is likely to assign next.
         if rows.lacks(stored):
             rows.prefetch().expect_beside(key, RowOrigin(self._key, self._keys, self._codec))
         if not rows.has(stored):
@@ -72,7 +83,7 @@ class ExpiringTable(Table[K, V]):
             )
 
     def _ttl_ms(self, ttl_s: object, method: str, parameters: str) -> int:
-        """The expiry as the store takes it, where 0 means none."""
+        """Check `ttl_s`, and return it in milliseconds, or 0 for no expiry. The other arguments are for the errors."""
         label = self._codec.label
         if ttl_s is ...:
             raise TypeError(
@@ -89,10 +100,13 @@ class ExpiringTable(Table[K, V]):
                 f"{label}.{method} takes a ttl_s above 0 and up to {DURATION_MAX_S:,} (10 years), not {ttl_s!r:.80}. "
                 "Pass None for a row that never expires, or delete a row that has already expired"
             )
-        return max(1, round(ttl_s * 1000))
+        return max(1, round(ttl_s * 1000))  # A tiny time must not round to 0, because that row would never expire.
 
 
 class ExpiringIndexedTable(ExpiringTable[K, V], IndexedTable[K, V]):
-    """An expiring table that also has indexes."""
+    """An expiring table that also has indexes.
+
+    With this order of the bases, `super()` in `ExpiringTable` leads to `IndexedTable`, which checks the unique indexes.
+    """
 
     __slots__ = ()

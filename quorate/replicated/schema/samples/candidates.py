@@ -1,7 +1,9 @@
 """The values that are tried for each type, as JSON.  The class decides which of them become samples (writer.py).
 
 For a record with `age: int`, `Candidates.of` returns the usual row `{"age": 7}`, and a list of *edits*, each of which
-changes one place of that row: the age becomes 0, -1 or 2**53, or is left out if it has a default.
+changes one place of that row: the age becomes 0, -1 or 2**53, or is left out if it has a default. A *place* is the keys
+and positions that lead to a value, such as ("homes", "0", "city"). A candidate need not be valid, because writer.py
+keeps only those that the class takes.
 
 The types are those of a shape (quorate/replicated/encoding/shapes.py). `Type.kind` is a name such as "int", "list" or
 "record", and `Type.of` has the inner types. An enum is a "union" of "member" types, each of which has its JSON as its
@@ -25,6 +27,7 @@ from quorate.replicated.schema.samples.trees import ABSENT, TreePath, children
 FILLER: Final = "9"
 """The character of which long texts are made. It is a digit, so a validator that changes the case leaves it alone."""
 _LONG: Final = 20_000
+"""The length of the longest text that we try, so that a validator which limits or cuts texts shows itself."""
 _UUID: Final = "0a1b2c3d-0000-{}000-8000-00000000000f"
 _VALUES: Final[dict[str, list[Any]]] = {
     "None": [None],
@@ -68,7 +71,8 @@ _OF_OTHER_TYPES: Final = [
 """The values to try for a type that we know only by its name, such as `EmailStr` or `HttpUrl`."""
 _REPEAT: Final = r"(?:\{(\d*),?\d*\}|[*+?])?\??"
 """These three patterns take a user's regular expression apart for `_match_of`. This one finds a quantifier such as `+`
-or `{3,5}`, `_GROUP` an innermost group, and `_ATOM` one character or class. Each captures the least count."""
+or `{3,5}`, if there is one, and captures the 3. `_GROUP` captures the content of an innermost group, and `_ATOM` one
+character or class such as `[a-z]`. Both end with this pattern, so their second capture is that least count."""
 _GROUP: Final = re.compile(r"(?<!\\)\((?:\?:|\?P?<\w+>)?((?:\\.|[^()\\])*)\)" + _REPEAT)
 _ATOM: Final = re.compile(r"(\[(?:\\.|[^]\\])+\]|\\.|.)" + _REPEAT)
 
@@ -82,11 +86,11 @@ class Edit(NamedTuple):
     """An edge is an edge case. An option is another member of a union, and must get a sample of its own. A spare is
     used only where the class refuses the usual value."""
     inner: Sequence[Edit] = ()
-    """The edits within an option."""
+    """For an option, the edits of its own value, such as the edge cases of the str in `int | str`."""
 
     @property
     def is_empty(self) -> bool:
-        """Whether it leaves nothing at its place to sample."""
+        """Whether the edit removes or empties its place, so that the row shows nothing about real values there."""
         return self.value in (ABSENT, None, "", [], {})
 
 
@@ -117,7 +121,11 @@ class Candidates:
         return values[0], edits
 
     def _dict(self, kind: Type, place: TreePath) -> tuple[Any, list[Edit]]:
-        """A dict with one item. The edits change its value, empty the dict, or change its key."""
+        """A dict with one item. The edits change its value, empty the dict, or change its key.
+
+        The long text is not tried as a key. The file shortens it only where it stands alone, and a key is saved as a
+        part of a place.
+        """
         key, key_edits = self.of(kind.of[0])
         item, edits = self.of(kind.of[1], (*place, str(key)))
         other_keys = [str(edit.value) for edit in key_edits if edit.role != "spare" and edit.value != FILLER * _LONG]
@@ -135,14 +143,18 @@ class Candidates:
         return [item] * length, [*edits, Edit(place, [])]
 
     def _union(self, kind: Type, place: TreePath) -> tuple[Any, list[Edit]]:
-        """The first option is the usual value, but None comes last, because it would leave nothing to sample."""
+        """The first option gives the usual value, and each other option is an edit.
+
+        We sort None to the end, because a usual row with None would show nothing about the real values.
+        """
         options = [self.of(option, place) for option in sorted(kind.of, key=lambda option: option.kind == "None")]
         first, edits = options[0]
-        # As an option, the first member gets a sample even if the search has to change the usual value.
+        # Each member of an enum needs a sample. The first one is only in the usual row, where writer.py may replace it
+        # to satisfy a validator, so we list it as an option too.
         if kind.of[-1].kind == "member" and not children(first):
             edits.append(Edit(place, first, "option"))
         edits += [Edit(place, value, "option", inner) for value, inner in options[1:]]
-        # The members may be those of a flag, so we also try none of them and all together.
+        # A shape does not say whether an enum of numbers is a `Flag`, so we also try no bits and all bits together.
         bits = [int(option.name) for option in kind.of if option.kind == "member" and option.name.isdigit()]
         if bits:
             edits += [Edit(place, 0), Edit(place, reduce(or_, bits))]
@@ -165,9 +177,10 @@ class Candidates:
         return [values[name] for name in sorted(values, key=int)], edits
 
     def _repeated(self, kind: Type, place: TreePath, outer: tuple[str, ...] = ()) -> tuple[Any, list[Edit]]:
-        """A small value for a record that has its samples elsewhere.
+        """Return a small value for a record that has had its edits at an earlier place, and the spares for that value.
 
-        It may hold itself, so we end the recursion as soon as we can. outer: the records that we are already inside.
+        The record may hold itself, as a tree's node does, so we end the recursion as soon as we can: collections of
+        records stay empty, and a union gives a scalar or None if it has one. outer: the records that we are inside.
         """
         # This calls itself for each field, so `kind` can be any type. A type without records gets its usual value. Its
         # edits are only spares, because the record has its edge cases elsewhere.
@@ -175,6 +188,7 @@ class Candidates:
             value, edits = self.of(kind, place)
             return value, [Edit(edit.place, edit.value, "spare") for edit in edits]
         if kind.kind == "union":
+            # The best option is no record at all, and the worst is a record that we are already inside.
             smallest = min(kind.of, key=lambda option: (option.name in outer, option.kind == "record"))
             return self._repeated(smallest, place, outer)
         if kind.kind == "dict":
@@ -203,8 +217,11 @@ def _scalars(kind: Type) -> list[Any]:
         if "pattern" in kind.limits:
             match = _match_of(kind.limits["pattern"])
             values = [match, match.upper(), *values]
+        # Each text is fitted to the limits: a short one repeats its last character, and a long one is cut.
         return [text.ljust(shortest, text[-1:] or FILLER)[:longest] for text in (*values, FILLER * longest)]
-    if kind.kind == "bytes" and shortest:  # Pydantic reads bytes from text, and msgspec from base64.
+    # Pydantic reads bytes from text, and msgspec from base64, so we offer `shortest` bytes in both forms. "QW5u" is the
+    # base64 of three bytes, "QQ==" that of one, and "QW4=" that of two.
+    if kind.kind == "bytes" and shortest:
         return ["A" * shortest, "QW5u" * (shortest // 3) + ("", "QQ==", "QW4=")[shortest % 3], *values]
     # The first bound becomes the usual value, because the usual number of the kind may break the constraints.
     bounds = [*_bounds(kind)]
@@ -212,16 +229,21 @@ def _scalars(kind: Type) -> list[Any]:
 
 
 def _bounds(kind: Type) -> Iterator[Any]:
-    """The numbers that just satisfy the constraints of a type."""
+    """Yield the number that just satisfies each numeric constraint of a type: 5 for `ge=5`, and 6 or 5.01 for `gt=5`.
+
+    A constraint that the type lacks, or that is no number, is skipped.
+    """
     for name, side in (("ge", 0), ("gt", 1), ("le", 0), ("lt", -1), ("multiple_of", 0)):
         with suppress(KeyError, ValueError):
             yield json.loads(kind.limits[name]) + side * (1 if kind.kind == "int" else 0.01)
 
 
 def _match_of(pattern: str) -> str:
-    """A text that matches a simple regular expression.
+    """Return a text that matches a simple regular expression, such as "aa-1" for `(?:[a-z]{2}|x)-[0-9]+`.
 
-    It takes the first alternative, and the fewest repeats above 0.
+    We take the first alternative, and the least count that is given in braces. `*`, `+` and `?` count as once. The
+    first loop replaces each group with its content, from the inside out. The second picks a character for each atom,
+    and prefers "a" and "1". For a harder pattern the text may be wrong, and the class then refuses it.
     """
     count = 1
     while count:

@@ -1,8 +1,9 @@
 """Says what a row means, in a form that can be saved and compared after its class has changed.
 
-The *meaning* of a decoded row is JSON, and is mostly the same as the stored row. But no serializer has a say in it,
-defaults are filled in, and a member of an enum has its name beside its value. So the row `{"role": 2}` may mean
-`{"role": "<ADMIN: 2>", "plan": "free"}`.
+The *meaning* of a row is the JSON of the Python values that a method would see, and is mostly the same as the stored
+row. But defaults are filled in, and a member of an enum has its name beside its value. So the row `{"role": 2}` may
+mean `{"role": "<ADMIN: 2>", "plan": "free"}`. We read a record's attributes ourselves, because its serializers could
+hide a change in those values.
 
 `meaning_of` makes a meaning, and `is_same` compares a saved value with a new one. The last two functions tell a
 constant default from one that the next run would not see again.
@@ -31,6 +32,7 @@ VARIES: Final = "<varies>"
 """Stands for a value that differs at each read or each start."""
 
 _MEMBER: Final = re.compile(r"<([^:]*): (.+)>").fullmatch
+"""Takes the meaning of a member apart, such as "<ADMIN: 2>", or "<READ|WRITE: 3>" for a flag."""
 
 
 class _TextWithValue(str):
@@ -58,6 +60,7 @@ def meaning_of(value: Any, enums: tuple[type[Enum], ...] = ()) -> Any:
     kind: Any = type(value)
     if kind in (str, int, bool) and not enums:
         return value
+    # Only a record has field names. An enum may derive from a dataclass or a tuple, but still counts as an enum.
     if (names := field_names(kind)) is not None and not isinstance(value, Enum):
         return _of_record(value, names)
     if isinstance(value, Mapping):
@@ -73,15 +76,17 @@ def meaning_of(value: Any, enums: tuple[type[Enum], ...] = ()) -> Any:
 
 
 def _of_record(record: Any, names: tuple[str, ...]) -> Any:
+    """Return the meaning of a record whose fields have these names in Python."""
     values = {name: getattr(record, name, msgspec.UNSET) for name in names}
     # For a Pydantic model, we leave out the excluded fields, because they are never stored.
     if hasattr(record, "model_config"):
-        has_values = record.model_config.get("use_enum_values")
+        uses_enum_values = record.model_config.get("use_enum_values")
         fields = {
-            name: meaning_of(values[name], (*_enums_in(field.annotation),) if has_values else ())
+            name: meaning_of(values[name], (*_enums_in(field.annotation),) if uses_enum_values else ())
             for name, field in type(record).model_fields.items()
             if not field.exclude
         }
+        # A RootModel is stored as the value of its only field.
         return fields["root"] if record.__pydantic_root_model__ else fields
     # A msgspec Struct is described as it is stored: with its tag, under its encoded names, or as an array.
     if config := getattr(record, "__struct_config__", None):
@@ -104,13 +109,14 @@ def _of_scalar(value: Any) -> Any:
         names = sorted(str(member.name) for member in value) if isinstance(value, Flag) else [value.name]
         return _text(f"<{'|'.join(names)}: {to_json(value).decode()}>", value)
     if isinstance(value, bytes | bytearray):
-        return repr(bytes(value))
+        return repr(bytes(value))  # This is the same whether the row has them as base64 or as text.
+    # JSON has no exact form for these numbers, so they become texts.
     if isinstance(value, Decimal) or (isinstance(value, float) and not isfinite(value)):
         return _text(str(value), value)
     try:
         return msgspec.json.decode(to_json(value))
     except TypeError:
-        # The value has no JSON, so its text has to do. An address in that would differ in each process.
+        # The value has no JSON, so its text has to do. A memory address would differ in each process.
         return re.sub(r"<.* at 0x\w+>", "<object>", str(value))
 
 
@@ -121,7 +127,7 @@ def member_names(meaning: Any) -> list[str]:
 
 
 def without_name(meaning: Any) -> Any:
-    """The value of a member.  Any other meaning stays as it is."""
+    """Return the stored value of a member, such as 2 for "<ADMIN: 2>". Any other meaning stays as it is."""
     if isinstance(meaning, str) and (found := _MEMBER(meaning)):
         with suppress(ValueError):
             return json.loads(found[2])
@@ -137,20 +143,28 @@ def is_same(old: Any, new: Any, old_names: Collection[str]) -> bool:
     """Whether a value from the file (`old`) and the value that the class now reads (`new`) mean the same.
 
     A member may be renamed, as from `<GUEST: 2>` to `<VISITOR: 2>`. But it must not get one of `old_names`, which are
-    the names that the enum's members had, because then two members have been mixed up.
+    the names that the enum's members had, because then two members have been mixed up. For an old `<GUEST: 2>`:
+
+        new             the enum now has        the same?
+        <VISITOR: 2>    no GUEST                yes, the member was renamed
+        <ADMIN: 2>      GUEST = 3               no, the old name stands for another value
+        <USER: 2>       no GUEST                no, if USER is among `old_names`
+        <GUEST: 3>      GUEST = 3               yes, as when the row lacks the field and GUEST is its default
     """
     # If `new` stands for a member or a Decimal, it is a `_TextWithValue`, and `value` is that object.
+    # `names` are those in `old`: one for a member, any number for a flag, and none for any other value.
     value, names = getattr(new, "value", None), member_names(old)
     if isinstance(value, Enum) and names:
         members = type(value).__members__
-        # These are the members that the old names stand for today. A flag can have several names.
+        # These are the members that the old names stand for today.
         kept: list[Any] = [members[name] for name in names if name in members]
         is_flag = isinstance(value, Flag)
         if not all(member in cast("Flag", value) if is_flag else member is value for member in kept):
             return False  # An old name still exists, but now stands for another value.
         if any(name in old_names and members[name] not in kept for name in member_names(new) if name):
             return False  # The value has got the name of another old member.
-        # All old names still stand for this member, whatever its value is now.
+        # All old names still stand for this member, and a flag has gained none, so its value does not matter.
+        # Otherwise something was renamed, and the comparison of the values below decides.
         if len(kept) == len(names) == len(member_names(new)):
             return True
     # "1.5" and "1.50" are the same number.
@@ -176,8 +190,11 @@ def looks_generated(meaning: Any, row: Any = None) -> bool:
 def is_literal(default: Any, row: Any) -> bool:
     """Whether a default is surely a constant, and so is no secret and will be the same at the next run.
 
-    That is so for an empty value, a bool and a member. Any other value must be spelled out in a module that defines one
-    of the classes in `row`, after a "=", a "(" or a "[".
+    default: the meaning of a value that the class has filled in. row: the decoded row that holds it.
+
+    An empty value, a bool and a member always pass, and so does VARIES, which is neither shown nor compared. Any other
+    value must be spelled out after a "=", a "(" or a "[", as in `plan: str = "free"` or `Field(7)`. We look for it in
+    the modules that define the records in `row` and their bases.
     """
     if not default or default in (True, VARIES) or member_names(default):
         return True

@@ -14,7 +14,7 @@ that default to "paid". The sample of the first version goes through the stages 
 2. `_write_samples` has the new class write a sample of its own, with the stand-in text "Ann" in every `str` field.
 3. `_reread_versions` reads the old row with the new class. The row now means {"name": "Ann", "plan": "paid"}, so this
    stage notes the difference.
-4. `_noted_findings` turns the note into a finding: in a row that lacks `plan`, "free" now reads as "paid".
+4. `_noted_findings` turns the note into a *finding*: in a row that lacks `plan`, "free" now reads as "paid".
 5. `_index_findings` tries each index on the old row. An index on `plan` may miss it, because no plan is stored.
 6. The next history has the old row with its new meaning, and then the new sample. `check_shape` saves that history
    only if the user accepts the findings.
@@ -59,6 +59,7 @@ from quorate.replicated.schema.samples.trees import ABSENT, TreePath, children, 
 from quorate.replicated.schema.samples.writer import SampleWriter, refusal
 
 _EXAMPLES: Final = 3
+"""A finding shows at most so many of the values that it concerns."""
 _KEEP_VALUES: Final = "give each member the value that it had"
 _KEEP_READING: Final = "read old values as before, or add a field with a new name and migrate the data to it"
 _KEEP_DEFAULT: Final = (
@@ -87,12 +88,17 @@ class SampledField(NamedTuple):
     indexes: Sequence[IndexLayout] = ()
 
     def locate(self, shape: Shape, place: TreePath) -> _Location:
-        """Find a place of a row in a shape. The place ("homes", "0", "city") has the path "users.homes.city"."""
+        """Find a place of a row in a shape. The place ("homes", "0", "city") has the path "users.homes.city".
+
+        We follow the place one step at a time. `types` has all types that the value may have so far, since `options`
+        splits a union into its members. A step leads to a field of a record, or to an item of a collection.
+        """
         path, types = self.field, [*shape.fields[self.field].of[self.part].options()]
         for step in place:
             records = [shape.records[kind.name].fields for kind in types if kind.kind == "record"]
             inner = [fields[step] for fields in records if step in fields]
-            # A path has only the names of fields, and no index of a list or key of a dict.
+            # A path has only the names of fields, and no index of a list or key of a dict. The step is a field if a
+            # record declares it. It is also one, though unknown to this shape, if only a record can be here.
             if inner or (records and not any(kind.of for kind in types)):
                 path += f".{step}"
             for kind in types:
@@ -111,8 +117,9 @@ class _Reading(NamedTuple):
 class SampleReview:
     """Reviews the samples of one field.
 
-    old, new: the shape in the file, and that of the class. reported: the findings of their comparison, which the review
-    does not repeat.
+    old, new: the shape in the file, and that of the class.
+    reported: the findings of the comparison of those shapes. The review does not repeat one that says that a field is
+        hidden or unreadable.
     """
 
     def __init__(self, sampled: SampledField, old: Shape, new: Shape, reported: Sequence[SchemaFinding]) -> None:
@@ -121,7 +128,8 @@ class SampleReview:
         self._examples: dict[tuple[str, Harm, str], list[str]] = defaultdict(list)
         """The differences so far, by their path, harm and advice. Each key becomes one finding."""
         self._reasons: dict[str, str] = {}
-        """By path, the first reason for which the class has refused an old value there."""
+        """By path, the first reason for which the class has refused an old value there. Later values get the same
+        reason, because it is part of the advice, and each further one would make a further finding."""
         self._members: dict[str, set[str]] = defaultdict(set)
         """By path, the names that the members of its enums have in the old samples."""
         self._varies: set[str] = set()
@@ -178,7 +186,7 @@ class SampleReview:
         return [[reading for sample in version for reading in self._reread(sample)] for version in versions]
 
     def _noted_findings(self) -> list[SchemaFinding]:
-        """One finding for each kind of note, with a few of its examples."""
+        """Turn each key of `_examples` into a finding, whose text is its first few distinct examples."""
         return [
             SchemaFinding(path, harm, ", ".join([*dict.fromkeys(examples)][:_EXAMPLES]), advice)
             for (path, harm, advice), examples in sorted(self._examples.items())
@@ -189,16 +197,19 @@ class SampleReview:
     ) -> list[SchemaFinding]:
         """Return a finding for each way in which an index fails on the `stored` samples.
 
-        A fault that the file lists as accepted is reported again only if `noted` shows that its field now reads
-        differently.
+        history: what the file has for this field, or None if the past is unknown. It lists the faults that the indexes
+            already had, and those count as accepted.
+        noted: the findings so far. An accepted fault is reported again if these show that its field reads differently.
         """
         changed = {finding.path for finding in noted if finding.harm is Harm.MEANING}
         accepted = history.accepted if history else []
         findings: list[SchemaFinding] = []
         for index in self._indexes():
+            # An index has a part for each indexed field, which is always a field of the row's outermost record.
             places = [(str(part.name),) for part in index.definition.parts]
             has_new_field = not all(self._sampled.locate(self._old, place).types for place in places)
-            # A file without samples does not say which indexes are new, but an index on a new field must be.
+            # If the past is unknown, there is no list of accepted faults, and an unchanged class must not fail. So we
+            # then try only an index on a new field, because that index is surely new.
             if history is not None or has_new_field:
                 faults = self._index_faults(index, stored).items()
                 findings += [finding for fault, finding in faults if fault not in accepted or finding.path in changed]
@@ -220,11 +231,11 @@ class SampleReview:
 
     def _redacted(self, sample: Sample) -> Sample:
         """Return a sample as the file may show it, with digests in place of the computed defaults in its meaning."""
-        # The redactor takes a part of a meaning, the whole row, and the same part of the row. Here that part is the
-        # whole row too.
+        # The last argument is the part of the row that the first one stems from, which here is the whole row.
         return Sample(sample.row, self._redactor.redacted(sample.meaning, sample.row, sample.row))
 
     def _path(self, place: TreePath) -> str:
+        """Return the path of a place in an old sample."""
         return self._sampled.locate(self._old, place).path
 
     def _is_repeatable(self, sample: Sample) -> bool:
@@ -233,6 +244,7 @@ class SampleReview:
         That is so if each default that it reads is spelled out in the source (`is_literal`). A computed default may
         come out differently, and would then fail a class that has not changed.
         """
+        # A field that the old shape lacks does not count, because the stored rows really do lack it.
         defaults = [
             leaf
             for place, leaf in leaves(sample.meaning)
@@ -241,11 +253,17 @@ class SampleReview:
         return all(is_literal(default, self._codec.decode(to_json(sample.row), "")) for default in defaults)
 
     def _without_field_infos(self, version: Version) -> Iterator[Sample]:
-        """0.11.0 read `pydantic.Field(...)` itself as a dataclass's default. An unchanged class need not keep that."""
+        """Yield a version's samples without the traces of a bug in Quorate 0.11.0, which would fail an unchanged class.
+
+        If a row lacked a dataclass's field `tags: list[str] = pydantic.Field(...)`, 0.11.0 read the `FieldInfo` object
+        itself as the value. So a saved meaning may have that object's text, or a digest of the text. We put VARIES at
+        those places, so that they are not compared.
+        """
         texts = [meaning_of(info) for info in self._codec.pydantic_defaults or () if is_field_info(info)]
         for row, meaning in version:
             places = [place for place, leaf in leaves(meaning) if any(revealed(leaf, text) == text for text in texts)]
-            # If only a variant lacks a required field, then no release has written such a row.
+            # 0.11.0 also took a `Field(...)` without a default for an optional field, and made a variant that lacks it.
+            # No release has written such a row. So we leave it out if the class refuses it but takes the first row.
             if not (places and refusal(self._codec, row) and not refusal(self._codec, version[0].row)):
                 yield Sample(row, patched(meaning, dict.fromkeys(places, VARIES)))
 
@@ -260,6 +278,7 @@ class SampleReview:
     def _meaning_of(self, value: Any) -> Any:
         """Return a value's meaning under its stored names, so that a rename with `stored_as=` changes nothing."""
         meaning, renamer = meaning_of(value), self._codec.renamer
+        # The renamer tells the records of a union by their tags, and `without_name` turns "<CAT: 1>" into the stored 1.
         return renamer.tree_to_stored(meaning, without_name) if renamer else meaning
 
     def _read(self, row: Any, earlier: Any = ABSENT) -> Any:
@@ -273,7 +292,7 @@ class SampleReview:
         # A value surely varies if two readings differ.
         varying = [*diff(meaning, self._meaning_of(again))]
         # A default such as `datetime.now()` may be made only once at each start. So we also look at each value that the
-        # class has filled in or changed.
+        # class has filled in or changed. It varies if its path is in `_varies`, or if it is new and looks generated.
         for outer, computed in diff(row, meaning, splits_arrays=True).items():
             for place, leaf in leaves(computed, outer):
                 is_declared = self._varies and self._sampled.locate(self._new, place).path in self._varies
@@ -315,23 +334,27 @@ class SampleReview:
         yield _Reading(Sample(row, old_meaning), Sample(row, new_meaning))
 
     def _lacks(self, row: Any, place: TreePath) -> bool:
-        """Whether the row lacks the field that a place is in, so that the value there comes from a default."""
+        """Whether the row lacks the field that a place is in, so that the value there comes from a default.
+
+        The first step of the place that the row lacks decides. For ("tags", "2"), a row without "tags" reads a default.
+        But if a row has only two tags, a validator has added the third.
+        """
         for size in range(1, len(place) + 1):
             if get(row, place[:size]) == ABSENT:
-                # A path grows only at a field. If it is the same as before, only a list's item or a dict's key is
-                # missing, and those have no defaults.
+                # The missing step is a field if it lengthens the path, which an item of a list or a dict does not.
                 return self._path(place[:size]) != self._path(place[: size - 1])
         return False
 
     def _note_change(self, path: str, old: Any, new: Any, *, is_default: bool) -> None:
         """Note a changed value with the advice that fits it. is_default: whether the row lacks the field."""
         change = f"{_shown(old)} now reads as {_shown(new)}"
-        # A stored member that reads as another one is always noted, because a shape has no names of members. If the
-        # stored value (`sort_key`) is the same, then the enum's names have moved to other values.
+        # A stored member that reads as another one is always noted. The comparison of the shapes cannot have reported
+        # that, because a shape has no names of members. If both have the same stored value (`sort_key`), the enum's
+        # names have moved. Otherwise the class converts the value.
         if member_names(old) and member_names(new) and not is_default:
             advice = _KEEP_VALUES if sort_key(old) == sort_key(new) else _KEEP_READING
         elif self._is_reported(path) or (path in self._varies and VARIES in text_of(new)):
-            return
+            return  # The user has heard of this field already, or its default is allowed to vary.
         elif is_default:
             change, advice = f"in a row that lacks it {change}", _KEEP_DEFAULT.format(path)
         else:
@@ -360,14 +383,16 @@ class SampleReview:
     def _repaired(self, row: Any) -> tuple[Any, dict[TreePath, str]]:
         """Return the most similar row that the class can read, and the reason for each place that it refuses.
 
-        The row's other values remain samples, because real rows of its version may pass the new rule.
+        Say that a new validator refuses the age in {"age": -1, "name": "Ann"}. We then return {"age": 7, "name": "Ann"}
+        with a reason for ("age",). So the name is still compared, which matters for the real rows with a valid age. If
+        the class has no sample of its own to begin with, the place () is refused, which stands for the whole row.
         """
         own = _features(row)
         # The most similar sample lacks the fewest features of the row, and among those it is the smallest.
         distances = [(len(own - other), len(other)) for other in self._features_of_new_rows]
         # We begin with the most similar new sample, and put the old row's values into it one at a time.
         repaired = self._new_rows[distances.index(min(distances))] if distances else ABSENT
-        left = diff(repaired, row, splits_arrays=True)
+        left = diff(repaired, row, splits_arrays=True)  # These are the old values that are not in place yet.
         refused: dict[TreePath, str] = {}
         # A value may be refused only until another one is in place, as when an end must be after its start. So we try
         # the refused values again until a pass gets none of them in.
@@ -392,14 +417,14 @@ class SampleReview:
         if not isinstance(old, dict | list) or type(old) is not type(new):
             if not is_same(old, new, self._members[path]):
                 yield place, old, new
-        elif any(kind.kind == "record" for kind in types):
+        elif any(kind.kind == "record" for kind in types):  # A record is compared in each of its old fields.
             for step in sorted(before):
                 inner_path, new_types = self._sampled.locate(self._new, (*place, step))
                 # A field that the new meaning lacks counts only if the new class still declares it, and has not listed
                 # it in `dropped=`.
                 if step in after or (new_types and inner_path not in self._new.dropped):
                     yield from self._differences(before[step], after.get(step, ABSENT), (*place, step))
-        elif len(before) != len(after):
+        elif len(before) != len(after):  # A list or a dict has gained or lost items.
             yield place, old, new
         else:
             # This is a list or a dict. A dict's keys may be members that were renamed, so we cannot look them up. We
@@ -413,8 +438,10 @@ class SampleReview:
     def _index_faults(self, index: IndexLayout, samples: list[Sample]) -> dict[str, SchemaFinding]:
         """Return how an index fails on these samples. Each finding is under the name by which the file accepts it.
 
-        An index *misses* a row if the servers, which see only the stored JSON, file it under other entries than the
-        values that the class reads would have. A unique index has *duplicates* if two rows get the same entries.
+        An index files a row under *entries*, which are texts that spell the indexed values. The servers make them from
+        the stored JSON (`definition.entries`), but a lookup goes by the values that the class reads
+        (`entries_as_read`). The index *misses* a row if the two differ, or if the read values cannot be indexed (None).
+        A unique index has *duplicates* if two rows get the same entries.
         """
         places = [(str(part.name),) for part in index.definition.parts]
         name = f"the index on {', '.join(step for (step,) in places)}"
@@ -437,9 +464,10 @@ class SampleReview:
             # We cannot judge a value that varies, and any number of rows may have None.
             if VARIES in read_values or not index.counts_as_unique(index.values_of(self._codec.decode(raw, ""))):
                 continue
-            # Many samples share a value, since each edit changes only one place. So only different values with the same
-            # entries collide, as "Ann" and "ann" do if case is ignored. The list's length is in the key because [a, b]
-            # and [a, b, a] have the same entries too, which is no fault of the index.
+            # Many samples share a value, since each edit changes only one place, and that says nothing about real rows.
+            # So we report only different values with the same entries, such as "Ann" and "ann" if case is ignored, and
+            # a default, which all rows without the field share. For an index on a list, we compare only lists of one
+            # length, because [a, b] and [a, b, a] have the same entries too, which is no fault of the index.
             other = first_with_entries.setdefault((*entries, index.definition.list_length(row)), read_values)
             if other != read_values:
                 change = f"{name} is unique, and {_shown(*other)} collides with {_shown(*read_values)}"
@@ -457,5 +485,6 @@ def _features(row: Any) -> set[object]:
 
 
 def _shown(*values: Any) -> str:
+    """Spell values for a finding. Markers and members such as <ADMIN: 2> get no quotes, and long texts are cut."""
     texts = [value if value in (ABSENT, VARIES) or member_names(value) else text_of(value) for value in values]
     return " and ".join(text if len(text) <= 60 else f"{text[:20]}... ({len(text)} characters)" for text in texts)

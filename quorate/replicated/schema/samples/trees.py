@@ -1,4 +1,9 @@
-"""Compares and patches decoded JSON.  No function changes its argument."""
+"""Compares and patches *trees*, which are decoded JSON. No function changes its argument.
+
+A *step* is a key of an object or a position in an array, and is a text in both cases. A *place* is the steps that lead
+to a value, and () is the place of the whole tree. A *patch* maps places to new values. For example, the patch
+`{("homes", "0", "city"): "Oslo", ("age",): ABSENT}` changes the city of the first home, and removes the age.
+"""
 
 from __future__ import annotations
 
@@ -20,14 +25,14 @@ def text_of(tree: Any) -> str:
 
 
 def children(tree: Any) -> dict[str, Any]:
-    """The values of an object or an array, by their steps."""
+    """The values of an object or an array, by their steps. A scalar has none."""
     if isinstance(tree, list):
         return {str(at): item for at, item in enumerate(tree)}
     return tree if isinstance(tree, dict) else {}
 
 
 def leaves(tree: Any, place: TreePath = ()) -> Iterator[tuple[TreePath, Any]]:
-    """The values that hold no others."""
+    """Yield the place and the value of each scalar, empty object and empty array. place: that of `tree` itself."""
     if not (inner := children(tree)):
         yield place, tree
     for step, item in inner.items():
@@ -44,7 +49,8 @@ def get(tree: Any, place: TreePath) -> Any:
 def put(tree: Any, place: TreePath, value: Any) -> Any:
     """Return a tree with another value at a place. Nothing changes if the tree lacks what would hold that place.
 
-    ABSENT removes a key from an object, and cuts an array off at that position.
+    An object can gain any key, but an array only the position just behind its end. ABSENT removes a key from an object.
+    It cuts an array off at that position, because the later items would otherwise move to other places.
     """
     if not place:
         return value
@@ -70,11 +76,13 @@ def patched(tree: Any, patch: Patch) -> Any:
 
 
 def diff(old: Any, new: Any, place: TreePath = (), *, splits_arrays: bool = False) -> Patch:
-    """Return the patch that turns one tree into another.
+    """Return the patch that turns one tree into another. place: where the two lie within larger trees.
 
-    An array whose length has changed is replaced as a whole, unless `splits_arrays` asks to compare it item by item.
+    Two objects or two arrays are compared step by step. Anything else, and an empty object or array, is replaced whole.
+    So is an array whose length has changed, unless `splits_arrays` asks to compare it item by item.
     """
-    if old is new or (old == new and repr(old) == repr(new)):  # To `==`, True is 1.
+    # This is the shortcut for equal trees. It needs `repr` too, because `==` takes True and 1.0 for 1.
+    if old is new or (old == new and repr(old) == repr(new)):
         return {}
     before, after, is_alike = children(old), children(new), type(old) is type(new)
     if is_alike and before and after and (isinstance(old, dict) or len(old) == len(new) or splits_arrays):
@@ -83,6 +91,6 @@ def diff(old: Any, new: Any, place: TreePath = (), *, splits_arrays: bool = Fals
             pair = before.get(step, ABSENT), after.get(step, ABSENT)
             patch |= diff(*pair, (*place, step), splits_arrays=splits_arrays)
         return patch
-    # A meaning may be a subclass of str, which is still the same text.
+    # Equal values of different types count as a change, except for texts, because meanings.py has a subclass of str.
     is_same = old == new and (is_alike or isinstance(old, str))
     return {} if is_same else {place: new}

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import dataclasses
 import sys
-from collections.abc import Hashable, Iterable
+from collections.abc import Callable, Hashable, Iterable
 from functools import lru_cache
 from typing import Any, get_origin
 
@@ -43,15 +43,23 @@ def pydantic_defaults_in(annotation: Any) -> list[Any] | None:
     return found
 
 
-def fill_pydantic_defaults(records: Iterable[Any]) -> bool:
-    """Set the fields that the JSON of these records has lacked, and return whether there were any."""
+def fill_pydantic_defaults(records: Iterable[Any], can_store: Callable[[Any, str, Any], bool]) -> bool:
+    """Set the fields that the JSON of these records has lacked, and return whether there were any.
+
+    can_store: tells whether a class can store a value in a field. A default that it cannot store, as in
+    `name: str = Field(None)`, is not set, because every command that reads the row would then fail at its end.
+    """
     has_filled = False
     for record in records:
         kind: Any = type(record)
         for name, info in _fields_of(kind):
             value = getattr(record, name, None)
             if is_field_info(value) or (value is info.default and not isinstance(value, Hashable)):
-                object.__setattr__(record, name, _default_for(record, name, info))  # The record may be frozen.
+                default = _default_for(record, name, info)
+                is_left_out = hasattr(record, "__dict__") and name not in record.__dict__
+                if is_left_out and not can_store(kind, name, default):
+                    continue
+                object.__setattr__(record, name, default)  # The record may be frozen.
                 has_filled = True
     return has_filled
 

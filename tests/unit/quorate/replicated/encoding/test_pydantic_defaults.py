@@ -52,6 +52,19 @@ def test_a_row_reads_the_default_and_only_a_write_stores_it(client, record, anno
     assert row.stored() == ANN | {"x": expected, "later": 1}
 
 
+@pytest.mark.parametrize("decorate", [dataclasses.dataclass, pydantic.dataclasses.dataclass])
+@pytest.mark.parametrize(
+    ("annotation", "default"),
+    [(str, None), (float, float("inf")), (tuple[str, ...], []), (set[str], [])],
+)
+def test_a_default_that_cannot_be_stored_stays_out_of_the_row(client, decorate, annotation, default):
+    members = {"__annotations__": {"name": str, "x": annotation}, "x": Field(default)}
+    row = OneRow(client, decorate(type("User", (), members)), ANN)
+    assert (row.edit(lambda user: user.name), row.stored()) == ("ann", ANN)
+    row.edit(lambda user: setattr(user, "name", "bo"))
+    assert row.stored() == {"name": "bo"}
+
+
 def test_a_stored_value_wins(client, record):
     row = OneRow(client, record(list[str], Field(default_factory=list)), ANN | {"x": ["a"]})
     assert row.edit(lambda user: user.x) == ["a"]
@@ -99,7 +112,7 @@ def test_an_unchanged_class_passes_with_a_shape_file_that_has_the_wrong_default(
     monkeypatch.delenv("CI", raising=False)
     site, file = site_of(record(int, default)), tmp_path / "shape.json"
     with monkeypatch.context() as as_in_0_11:
-        as_in_0_11.setattr(values, "fill_pydantic_defaults", lambda _: False)
+        as_in_0_11.setattr(values, "fill_pydantic_defaults", lambda *_: False)
         check_shape(site, file)
     check_shape(site, file)
     check_shape(site, file)

@@ -1,7 +1,11 @@
 """Loads the state machine that `start --app MODULE:CLASS` names, with one clear line if it is invalid.
 
-A cluster knows an app by the name of its class alone, and refuses servers with another one (actors/gossip/join.py).  So
-the class may move to another module, and a program that embeds a server can join servers started with `--app`.
+An *app* is the state machine that a server runs: a program's own, or else the key-value store. CLASS may be nested, as
+in `Outer.Inner`, and may be any callable that returns a state machine.
+
+A cluster knows an app by the name of the state machine's class alone, without the module, and refuses a server whose
+app has another name. So the class may move to another module, and a program that embeds a server can join servers that
+were started with `--app`.
 """
 
 from __future__ import annotations
@@ -22,6 +26,7 @@ STORE: Final = "KeyValueStore"
 """The name of the key-value store, which a server runs without `--app`."""
 
 METHODS: Final = ("apply", "read", "snapshot", "restore")
+"""The methods that make an object a state machine. Its class need not inherit from anything."""
 
 
 class AppError(QuorateError):
@@ -75,10 +80,11 @@ def _module(name: str) -> Any:
         sys.path.insert(0, os.getcwd())
     try:
         return import_module(name)
-    except (Exception, SystemExit) as error:
+    except (Exception, SystemExit) as error:  # A script may call `sys.exit` while it is imported.
         if isinstance(error, ModuleNotFoundError) and error.name and f"{name}.".startswith(f"{error.name}."):
-            # The module itself, or a package above it, is missing. A module that it imports is reported as any other
-            # error.
+            # The missing module is the one that was asked for, or a package above it: for `shop.app`, that is
+            # `shop.app` or `shop`, but not `sho`. If one of the module's own imports is missing, the last line reports
+            # that.
             raise AppError(
                 f"--app: the module {error.name} was not found in {os.getcwd()}, and is not installed for "
                 f"{sys.executable}"

@@ -1,5 +1,9 @@
 """Merges and prunes the target's files on the leader, by the rules in storage/backup/retention.py.
 
+The target holds *bases*, which are whole backups, and a *log* of changes in numbered segments. A *part* is a file of
+the log with one segment, or with several that were merged. Merging only adds the larger part, the *holder*. The parts
+within it are deleted later, once the holder has been read back.
+
 Each round begins by listing the files, so a new leader can take over at any step. A failure here only causes a warning,
 and never fails a backup or delays shipping. Each round also tests whether the target can be restored (restorable.py).
 
@@ -60,11 +64,14 @@ from transport.telemetry.logs import logger
 FIRST_ROUND_S: Final = 5.0
 ROUND_S: Final = 60.0
 IDLE_ROUND_S: Final = 600.0
+"""Rounds are `ROUND_S` apart while the log grows or work is left, and otherwise this far."""
 REPAIR_PAUSE_MAX_S: Final = 3600.0
+"""The longest pause before a lasting flaw causes another base, and the time between rehearsals while they fail."""
 WINDOWS_PER_ROUND: Final = 16
 """A backlog is listed in pieces, called windows. One round clears at most this many."""
 GRACE_S: Final = 120.0
-"""How long a needless part stays. A restore may be reading it, and a writer relies on its number being taken."""
+"""How long a needless part stays, because a restore may be reading it. Deleting a segment also frees its number, and a
+writer that is a little behind relies on finding that number taken."""
 READS_AT_ONCE: Final = 8
 UNMERGED_BYTES_MAX: Final = 1 << 20
 
@@ -81,7 +88,7 @@ class CompactionHost(Protocol):
         """A number that changes when the log grows."""
 
     async def rehearse(self) -> str:
-        """Run `why_not_restorable`."""
+        """Download and verify all that a restore would need. Returns why the restore would fail, or ""."""
 
     def need_base(self, above: int) -> None:
         """Have a base made with a higher number than this, even of an unchanged store."""
@@ -112,7 +119,8 @@ class Compaction:
         self._contents: dict[str, Content] = {}
         """What reading a part has shown, by its name."""
         self._unmerged: dict[str, bytes] = {}
-        """Small segments that were read before their merge is due, so that each costs one request."""
+        """The bytes of small segments that were read before their merge was due, so that the merge need not fetch them
+        again."""
         self._needless_since: dict[str, float] = {}
         """Since when each part has been waiting to be deleted."""
         self._is_listed = False
@@ -120,13 +128,15 @@ class Compaction:
         self._backlog_from: int | None = None
         """The segment from which the backlog has yet to be cleared; None without a backlog."""
         self._trial: tuple[Target, str] | None = self._folder, part_name(0)
-        """The folder and name of the file whose delete shows whether deletes work; None once that delete has worked. It
-        is the last file that was refused, or at first segment 0, which never exists."""
+        """The folder and name of the file with which `_clear_backlog` tries whether deletes work; None once they do. It
+        is the last file whose delete was refused. At first it is segment 0, which never exists, so deleting it is
+        harmless."""
         self._flaw = ""
         """Why the target does not restore."""
         self._base: Backup | None = None
         """The latest base at the previous test, by which `_rehearse` notices a change."""
         self._rehearsal_flaw, self._rehearse_at = "", now() + DAY_S
+        """What the last rehearsal has found, and when the next is due. A new leader first rehearses after a day."""
         self._failed_reads = 0
         """How many rehearsals in a row could not read the target."""
         self._repair_at, self._repair_pause_s = 0.0, ROUND_S
@@ -144,6 +154,8 @@ class Compaction:
 
     async def run(self) -> None:
         """Work until cancelled. An idle cluster has rounds too, since files go on ageing, and may be removed."""
+        # The loop wakes every `ROUND_S`. It runs a round if it was woken, if the log has grown beyond `shipped`, or if
+        # `due_at` has come. `retry_s` is the pause after the next failure, and doubles with each failure in a row.
         wait_s, retry_s, due_at, shipped = FIRST_ROUND_S, ROUND_S, 0.0, 0
         while True:
             with suppress(TimeoutError):
@@ -163,14 +175,18 @@ class Compaction:
             except (QuorateError, LeaseRefusedError, AskError) as error:
                 self._warn(f"cannot prune old backups: {error}")
             except Exception as error:
-                # Crashes would add up and end the server.
+                # Repeated crashes of the actor would end the server.
                 _log.exception("pruning has failed unexpectedly")
                 self._warn(f"cannot prune old backups because of {type(error).__name__}; see the leader's log")
             retry_s, due_at = min(2 * retry_s, IDLE_ROUND_S), self._now() + retry_s
 
     @property
     def _has_work(self) -> bool:
-        """Whether the next round should come soon even in an idle cluster."""
+        """Whether the next round should come soon even in an idle cluster.
+
+        That is so while parts wait out their grace, while there is a flaw, and while a backlog is being cleared. A
+        backlog at a target that still refuses deletes can wait.
+        """
         return bool(self._needless_since or self._flaw or (self._backlog_from and not self._trial))
 
     def _warn(self, warning: str) -> None:
@@ -180,9 +196,9 @@ class Compaction:
         self._leader.warn(warning, unrestorable=bool(self._flaw))
 
     async def _round(self) -> str:
-        """Test, merge and prune. Returns what is wrong with the older log, or ""."""
+        """Test, merge and prune. Returns a warning about a damaged part, or ""."""
         entries = await self._list()
-        # The ownership lease is read last: if it is still this cluster's, the listings have nothing of a successor.
+        # The lease is read after the listings. If it is still this cluster's, they show no file of a later owner.
         stored = await self._target.read(LEASE_NAME)
         lease = decode(stored.data, str(self._target)) if stored else None
         if lease is None or lease.cluster_id != self._cluster_id or lease.released or lease.restoring:
@@ -191,8 +207,8 @@ class Compaction:
         # Only bases up to the one that the lease has recorded may be pruned, or make older files needless.
         backups = [backup for backup in backups_in(entries) if 0 < backup.number <= lease.latest_number]
         if await self._leader.is_in_doubt():
-            # This leader's own bases may be wrong, so it keeps all good files, and prunes only the surplus bases in
-            # doubt.
+            # This leader's copy of the store may be wrong, and so may its bases, which are marked as *in doubt*. So it
+            # keeps all good files, and deletes only the bases in doubt that exceed --backup-keep.
             beyond_count = surplus(backups, self._policy.keep, self._cluster_id)
             await self._target.delete(*(backup.name for backup in beyond_count if backup.is_in_doubt))
             return ""
@@ -201,7 +217,8 @@ class Compaction:
         while runs := await in_thread(lambda: merges(self._view())):
             for run in runs:
                 await self._merge(run)
-        # The ownership lease is renewed all the time, so its date is the target's clock.
+        # A base's age is judged by two clocks, because either may be wrong. The lease is rewritten all the time, so its
+        # file's date tells the time by the target's clock.
         clocks = RetentionClocks(
             time.time(), next((entry.modified_at for entry in entries if entry.name == LEASE_NAME), 0.0)
         )
@@ -214,7 +231,7 @@ class Compaction:
         if damage and not self._flaw:
             # Merging and planning have read more parts. The damage that they found may affect the latest state.
             await self._test(lease, backups_in(entries))
-        if not self._flaw:  # Else the older files may be all that restores.
+        if not self._flaw:  # With a flaw, the older files may be the only ones that can still be restored.
             await self._delete(plan.bases, plan.parts)
         return damage and f"at {self._target}, {damage}; `quorate check` shows what can be restored"
 
@@ -245,12 +262,15 @@ class Compaction:
             self._backlog_from = 1
         entries = await recent_entries(self._target)
         first = tail_number(backups_in(entries))
-        # The widest merge waits for the end of its range, so it needs parts from before the base.
+        # `first` is the segment after the latest base, but the listing begins earlier, at `floor`. The widest merge
+        # joins an aligned range of `LEVELS[-1]` segments once the log has passed it, so the range before `first`'s is
+        # needed too.
         floor = max(first // LEVELS[-1] - 1, 0) * LEVELS[-1]
         known = await in_thread(partial(cover, self._parts, floor))
-        # The listing goes on after the parts that are known. But if only a few follow the base, they are listed again,
-        # because that costs no further request.
-        if known and known[-1].last - first < PAGE_NAMES // 2:  # So few cost no further request.
+        # `known` are the parts from `floor` on that earlier rounds have listed, and the listing goes on after them. But
+        # if only a few of them follow the base, those are listed again. That costs no further request, and shows if one
+        # has gone.
+        if known and known[-1].last - first < PAGE_NAMES // 2:
             known = [part for part in known if part.last < first]
         in_log = await self._folder.entries(known[-1].name if known else part_name(max(floor - 1, 0)))
         self._note_parts(await in_thread(lambda: cover([*known, *parts_in(in_log)])))
@@ -260,7 +280,8 @@ class Compaction:
         """Take a new listing of the log, and forget the contents of parts that have gone or changed."""
         dated = {part.name: part for part in self._parts if part.entry.modified_at}
         self._parts = parts
-        # A file that has changed is read again.
+        # The contents are kept for parts whose size and date are as before. A part without an earlier date is one that
+        # this leader has just merged, or a new one, and counts as unchanged.
         names = {part.name for part in self._parts if dated.get(part.name, part) == part}
         self._contents = {name: content for name, content in self._contents.items() if name in names}
 
@@ -281,11 +302,12 @@ class Compaction:
         except LogError as error:
             self._contents[part.name] = Content(is_plain=False, damage=str(error))
         if not stored.is_trusted:
-            # The backup key does not vouch for this part, but it would for a merged copy. So the part must not be
-            # merged.
+            # The part is unencrypted at an encrypted target, so anybody could have written it. A merge would encrypt
+            # it, and so make it look genuine.
             self._contents[part.name] = evolve(self._contents[part.name], is_plain=False)
         if part.first == part.last and len(stored.data) < SMALL_BYTES:
             self._unmerged[part.name] = stored.data
+            # The oldest go first. `LEVELS[0]` is the most segments that one merge of single segments takes.
             while len(self._unmerged) > 2 * LEVELS[0] or sum(map(len, self._unmerged.values())) > UNMERGED_BYTES_MAX:
                 del self._unmerged[next(iter(self._unmerged))]
         return stored.data
@@ -298,27 +320,31 @@ class Compaction:
         names = [part.name for part in run]
         if all(self._contents[name].is_plain for name in names):
             name, data = await in_thread(partial(merge, list(zip(names, read, strict=True))))
-            with suppress(LostRaceError):  # Whose it is does not matter: it is read back before its parts go.
+            # If another leader has stored this name first, its file will do, because a holder is read back before the
+            # parts within it are deleted.
+            with suppress(LostRaceError):
                 await self._folder.put(name, data, replaces=None)
             self._parts.append(Part(Entry(name, len(data), 0.0), run[0].first, run[-1].last))
 
     # --- whether the target restores ---
 
     async def _test(self, lease: OwnershipLease, backups: list[Backup]) -> None:
-        """Note why the target does not restore, and then ask for a base."""
+        """Look for a flaw, and note it in `_flaw`. If there is one, warn and ask for a new base."""
         flaw = await in_thread(lambda: why_no_plan(lease, backups, self._view()))
         if flaw and flaw != self._flaw:
-            # The ownership lease may name files that are newer than the listings.
+            # A new flaw may be a false alarm, because the lease was read after the listings, and may name newer files.
+            # So the end of the target is listed again.
             backups = backups_in(await recent_entries(self._target))
             in_log = await self._folder.entries(part_name(tail_number(backups) - 1))
             flaw = await in_thread(lambda: why_no_plan(lease, backups, Log(parts_in(in_log), self._contents)))
             if not flaw and self._backlog_from:
+                # With a backlog, the next listing builds on `_parts`, so the parts that were missing are added.
                 self._parts += await in_thread(partial(parts_in, in_log))
         self._flaw = flaw or await self._rehearse(backups[-1] if backups else None)
         if not self._flaw:
             self._repair_at, self._repair_pause_s = 0.0, ROUND_S
             return
-        self._warn("")
+        self._warn("")  # This shows the flaw.
         if self._now() >= self._repair_at:
             self._leader.need_base(max(lease.latest_number, backups[-1].number if backups else 0))
             # A flaw that no base repairs must not cause uploads without a pause.
@@ -326,17 +352,21 @@ class Compaction:
             self._repair_pause_s = min(2 * self._repair_pause_s, REPAIR_PAUSE_MAX_S)
 
     async def _rehearse(self, base: Backup | None) -> str:
-        """What the last rehearsal found. One is due daily, when the base's file has changed, and after a repair."""
+        """Rehearse a restore if that is due, and return the flaw that the last rehearsal has found, or "".
+
+        A rehearsal is due daily, and hourly after one has failed. It is due at once if the latest base's file has
+        changed, or if a new base may have repaired the flaw.
+        """
         before, self._base = self._base, base
         if base != before and (self._rehearsal_flaw or (base and before and base.name == before.name)):
-            # A new base may have repaired the flaw. And if the name is the same, something has modified the base's
-            # file.
+            # Two bases with the same name differ in size or date, so something has modified the file.
             self._rehearse_at = 0.0
         if self._now() >= self._rehearse_at:
             try:
                 self._rehearsal_flaw, self._failed_reads = await self._leader.rehearse(), 0
             except TargetError as error:
-                # A file that was moved to an archive is listed, but can never be read.
+                # A failed read is usually an outage, and says nothing about the backups. But a file that was moved to
+                # an archive is listed and can never be read, so repeated failures count as a flaw.
                 self._failed_reads += 1
                 if self._failed_reads < TRIES:
                     return self._rehearsal_flaw
@@ -357,7 +387,7 @@ class Compaction:
             del self._needless_since[name]
 
     async def _remove(self, place: Target, names: Sequence[str]) -> None:
-        """Delete files. If the target refuses, a backlog begins, and the first of the files becomes the trial."""
+        """Delete files. If the target refuses, a backlog begins, and later rounds try only the first of these files."""
         try:
             await place.delete(*names)
         except TargetError:
@@ -367,7 +397,8 @@ class Compaction:
     async def _clear_backlog(self, target_time: float) -> None:
         """Delete the parts that also lie within a merged part, their *holder*, until the rest fits into one listing.
 
-        A holder is read first, to be sure that it is sound. Raises TargetError if the target still refuses deletes.
+        A holder is read first, to be sure that it is sound, and must be `GRACE_S` old by the target's clock, which
+        shows `target_time`. Raises TargetError if the target still refuses deletes.
         """
         if self._flaw:
             return
@@ -376,7 +407,7 @@ class Compaction:
             self._trial = None
         for _ in range(WINDOWS_PER_ROUND):
             parts, end = await list_window(self._folder, self._backlog_from or 1)
-            if end is None:
+            if end is None:  # This window reaches the end of the log, so a normal round can do the rest.
                 self._backlog_from = None
                 self._woken.set()
                 return

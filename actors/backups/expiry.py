@@ -1,15 +1,23 @@
 """Remembers what this server has seen of the ownership lease, even across restarts.
 
+The *ownership lease* is the file at the backup target that says which cluster owns it. Its owner keeps rewriting it,
+and each write gives the file a new *version*. The lease has expired once a server has watched one version for long
+enough.
+
 An application may crash because its data is not restored yet, and so stop its server before the lease has expired. The
 server therefore adds up the times for which its successive processes have watched the same version of the lease. The
 time between those processes does not count, because the target may have been unavailable then.
 
 For example, the lease expires after 30 s. A first process sees it unchanged for 20 s, and ends. If the next process
-finds the same version, it waits only 10 s more. Only an empty server, or a survivor with --auto-recover, counts in this
-way. Both come here with `me.is_empty`.
+finds the same version, it waits only 10 s more. Time is carried over only if the claimant `me` has `is_empty` set. That
+is so for an empty server, and ownership.py also sets it for a server without a quorum that has --auto-recover.
 
-The same file keeps four more facts that must outlast a restart: that a cluster of another deployment was seen alive at
-the target, that this cluster was replaced, which clusters it has replaced, and which servers count for self_fencing.py.
+The same file, `watched` in the data directory, keeps four more facts that must outlast a restart:
+
+- A cluster of another *deployment* was seen alive at the target, as when staging is given production's target.
+- This cluster was replaced by a *successor*, which has restored its backups and served.
+- This cluster has replaced certain others.
+- Certain servers could found a successor, so the cluster pauses if it loses both them and the target (self_fencing.py).
 """
 
 from __future__ import annotations
@@ -35,7 +43,9 @@ class LeaseObservation(Struct, frozen=True):
     """What a server keeps in its data directory."""
 
     location: str = field(name="place")
+    """The target. What was seen at another target is ignored."""
     version: str | None = None
+    """The version of the lease that was being watched; None if there is no time to carry over."""
     unchanged_s: float = 0.0
     """How long this version has been watched, as far as that counts towards its expiry."""
     living: tuple[str, ...] = ()
@@ -54,7 +64,8 @@ class ExpiryWatch(LeaseWatch):
     """A watch that goes on from what an earlier process has kept.  The actor saves `kept` when that changes.
 
     `LeaseWatch` counts `unchanged_s` from `_since`, the time at which it first saw the present `_version` of the lease.
-    This class carries time over by moving `_since` back.
+    This class carries time over by moving `_since` back. `stale_s` is the expiry by this server's own timing profile,
+    and a *stale* lease is one that has expired.
     """
 
     def __init__(self, stale_s: float, kept: LeaseObservation) -> None:
@@ -65,10 +76,11 @@ class ExpiryWatch(LeaseWatch):
         self._is_first = True
         """True until this process has read the lease once."""
         self._earlier = inf, 0.0
-        """The value of `_since` after time was carried over, and the watched time that the cap has left out. That time
-        adds to `silent_s` only while `_since` keeps this value, which means that the count has not begun anew."""
+        """The pair (`_since` right after time was carried over, the earlier time that `KEPT_SHARE` has left out). The
+        second adds to `silent_s` only while `_since` still equals the first, because otherwise the count has begun
+        anew."""
         self.expiry_s = stale_s
-        """After how long the ownership lease that was read last is free."""
+        """The expiry of the lease that was read last: this server's own, or the owner's if that is longer."""
 
     @property
     def silent_s(self) -> float:
@@ -81,24 +93,32 @@ class ExpiryWatch(LeaseWatch):
     ) -> bool:
         """Record a read; returns whether the ownership lease is stale."""
         self.expiry_s = max(self.stale_s, found.expiry_s if found else 0.0)
-        # An owner of another deployment is alive if its lease changes while this server watches. The heartbeats of its
-        # survivors (`leaderless_s`) prove that only to an empty server.
+        # `_living` is cleared unless the owner is of another deployment. A lease that names this cluster, as its owner
+        # or as the cluster whose data founders are restoring (`served`), clears it too.
         if found is None or me.cluster_id in filter(None, (found.cluster_id, found.served)) or not are_apart(me, found):
             self._living = ()
         elif version != self._version and not self._is_first and (me.is_empty or not found.leaderless_s):
+            # The lease has changed while this process watched, so its owner is alive. If `leaderless_s` is set, the
+            # writer was only a server without a leader. That holds back an empty server, but not one that has data.
             self._living = found.peers
-        # This records the read. Its result is ignored, because the owner's expiry may be longer than this server's.
+        # This only records the read. Its result goes by `stale_s`, whereas `expiry_s` is the one that counts.
         self.is_stale(version, asked_at, answered_at)
         if self._is_first and me.is_empty and version and version == self.kept.version:
             self._since -= self.kept.unchanged_s
             self._earlier = self._since, max(0.0, self.kept.silent_s - self.kept.unchanged_s)
         self._is_first = False
+        # Only an empty server needs its time kept. Any other would write the file after each read for nothing.
         if me.is_empty or self._living != self.kept.living:
             self._keep()
         return self.unchanged_s >= self.expiry_s
 
     def why_not_found(self, me: Claimant, found: OwnershipLease | None) -> str:
-        """Why founders, or a recovered copy of the owner, must leave even a free ownership lease alone, or ""."""
+        """Why this server must not found a cluster on the target even if the lease is free, or "".
+
+        The reason is that the owner was seen alive in another deployment, and so may only be down for a while. The same
+        holds back a cluster that was recovered from the owner's data. An owner with a cluster name needs no such
+        evidence, because `claim` compares the names.
+        """
         if found is None or found.cluster_name or {*self._living}.isdisjoint(found.peers):
             return ""
         return (
@@ -109,7 +129,10 @@ class ExpiryWatch(LeaseWatch):
         )
 
     def note_replaced(self, is_replaced: bool) -> None:
-        """Keep whether a successor has served.  A server without a quorum cannot seal its cluster instead."""
+        """Keep whether a successor has served.
+
+        A replaced cluster normally remembers that by sealing its log, but a server without a quorum cannot do so.
+        """
         if is_replaced != self.is_replaced:
             self.is_replaced = is_replaced
             self._keep()
@@ -123,7 +146,7 @@ class ExpiryWatch(LeaseWatch):
         self.kept = replace(self.kept, counted=counted)
 
     def failed(self) -> None:
-        """Begin the count anew, also for the next process."""
+        """Begin the count anew, also for the next process, because an owner cannot renew while the target fails."""
         super().failed()
         if self.kept.unchanged_s:
             self._keep()

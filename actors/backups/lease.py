@@ -4,19 +4,19 @@ This is a pure core. A server reads the lease, asks `claim` for the next version
 conditional put. If two servers race, the loser reads again. If the answer to a put is lost, the next read shows whether
 the put worked.
 
-1. A cluster's leader renews the lease. A leader of an earlier term may not do so.
+1. A cluster's leader renews the lease. A leader of an earlier term than the lease names may not do so.
 2. The lease is *free* if its owner has released it, or if a server has seen it unchanged for a while. That server uses
    only its own clock, so clocks never have to agree.
-3. A cluster without data takes a free lease if the key and the app match, and if it can restore the latest backup. The
-   lease says `restoring` until the restore is done.
+3. A cluster without data, whose servers are called *founders*, takes a free lease if the cluster key and the app match,
+   and if it can restore the latest backup. The lease says `restoring` until the restore is done.
 4. A cluster with data does not take another cluster's lease, because its state may be older than that cluster's
    backups. There are two exceptions, and both need a free lease: the owner is the cluster from which this cluster was
    recovered, or the owners are founders that never finished restoring this cluster's own backup.
 5. A backup gets its number from the lease before the state is read. So if a paused owner uploads a backup late, that
    backup sorts before everything that the successor writes.
 6. If the lease has a cluster name, it passes only to a cluster that has the same name or is renaming it.
-7. If no leader renews the lease, a server with data writes heartbeats into it. The heartbeats hold back founders, but
-   not a recovered cluster.
+7. If no leader renews the lease, a server with data keeps changing it. These *heartbeats* hold back founders, because
+   that server may have writes that the target lacks. They do not hold back a recovered cluster.
 8. Founders and recovered clusters leave the lease alone if they have seen its owner alive in another deployment
    (expiry.py).
 9. The lease lists its previous owners, so that a returning cluster learns that it was replaced (ownership.py).
@@ -25,6 +25,10 @@ In this file, `me` is the cluster that wants the lease, `found` is the lease as 
 target's bases, oldest first. A *recovered* cluster is one that `recover` has made from survivors. It has a new id, but
 `descends` can tell from the id and the term where it came from (actors/origin.py). Two clusters belong to different
 *deployments*, such as production and staging, if their cluster names or the DNS names of their peers differ.
+
+A *successor* is a cluster that goes on from another cluster's data. A cluster *ships* if it uploads its changes to a
+log at the target between its *bases*, which are whole backups. A *stale* lease is one that has expired, whereas a stale
+backup was read from a copy that may have been behind.
 
 Besides `claim`, the file has the tests of how an owner is related to `me`, and the changes that backups and the final
 release make to the lease.
@@ -55,7 +59,8 @@ from transport.util.text import counted, escaped, shortened
 NAME: Final = LEASE_NAME
 PREVIOUS_OWNERS_MAX: Final = 100
 COUNTED_MAX: Final = 1_000_000
-"""Revisions that are further apart may be of two epochs, so their difference is no number of writes."""
+"""If two revisions are further apart than this, a restore or a recovery has probably made the revisions jump in
+between. Their difference is then no number of writes."""
 _TOLD_OWNERS: Final = 8
 """So many previous owners are named to other clusters. Gossip's messages have to stay small."""
 
@@ -69,23 +74,39 @@ _RESTORING_LOG: Final = b"restoring a log\n"
 class OwnershipLease(Struct, frozen=True):
     """The content of the ownership lease's file.  A later release may add fields.
 
-    term, servers: of the owner's Raft; founders write term 0.
-    keys: the fingerprints of its keys: none, one, or two during a rotation.
-    renewals: rises with every write, so that each has a new version.
-    number: the highest that was given to a backup.
-    latest, latest_number: the backup that was recorded last.  They show when it has gone.
-    ended: no cluster has served since the ownership lease was released, so the target lacks no write.
-    cluster_name: the owner's; absent if it has none.
+    The owner:
+
+    cluster_id, app: its id, and the name of its state machine.
+    term, servers: its Raft term and its servers' ids. Founders that have yet to form their cluster write term 0.
+    keys: the fingerprints of its cluster keys, not its backup keys: none, one, or two during a rotation.
+    cluster_name: its name; absent if it has none.
+    peers: the DNS names by which its servers find each other.
+
+    Whether the owner lives:
+
+    renewals: rises with every renewal, so that the file gets a new version.
+    released: the owner has stopped in order, so nobody has to wait for the expiry.
+    leaderless_s: for how long survivors have seen no leader renew the lease. Each heartbeat adds to it.
+    expiry_s: the expiry on which the owner relies, or 0. A server with a faster timing profile has to wait as long.
+
+    What the target holds:
+
+    number: the highest number that was given to a backup.
+    latest, latest_number: the backup that was recorded last, by which a reader notices if that backup is deleted.
+    ships: the latest writes are in the log.
+    shipped: a segment that the log has reached, by which a reader notices if the log's end is deleted.
+    ended: the target has every write, because a cluster has stopped in order and none has served since.
     fences: the owner has seen the target refuse puts whose conditions do not hold.
-    ships: the latest writes are in the log.  shipped: a segment that it has reached.  It shows when the end has gone.
-    served: the cluster that has served last, while founders restore.  It may have a log, but no backup of its own.
-    served_term: that cluster's term.
-    peers: the DNS names by which the owner's servers find each other.
-    leaderless_s: for how long survivors have seen no leader renew it.  Each heartbeat adds to it.
-    expiry_s: the owner's, if it is known.  Its verdicts rely on that, so a watcher of a faster profile waits as long.
-    previous_owners: the ids of the latest owners before, each with the revision of it that was restored, if that is
-        known.
-    uncommitted: for some previous owners, the writes that were restored beyond that revision.
+
+    Earlier owners:
+
+    restoring: the owner consists of founders that have not finished their restore.
+    served, served_term: while `restoring`, the id and term of the cluster that has served last. The latest base need
+        not show that cluster, because it may have shipped a log without making a base.
+    previous_owners: the ids of the latest owners before, oldest first. Each has the revision of its data that was
+        restored, or None if that is not known.
+    uncommitted: for some previous owners, the writes that were restored beyond that revision, although they may never
+        have been committed.
     """
 
     cluster_id: str
@@ -124,7 +145,8 @@ class Claimant:
 
     retired_keys: those that its present keys have replaced.
     is_empty: it has not restored yet, and so serves nobody.
-    restored: the backup that it has committed, while it is still empty for its clients; "" if it found none.
+    restored: None until founders have loaded the backup. From then until they serve, it is that backup's name, or "" if
+        the target had none.
     cluster_name: NAME, or OLD:NEW while the cluster is being renamed, or "".
     ships: it ships its changes to the target's log.
     peers: the DNS names by which its servers find each other.
@@ -161,10 +183,11 @@ class LeaseWatch:
         self.stale_s = stale_s
         self._version: str | None = None
         self._since = self._seen_at = self._asked_at = -inf
+        """When the present version was first seen, and when the latest read was answered and was sent."""
 
     @property
     def unchanged_s(self) -> float:
-        """The time up to the latest read."""
+        """The time from the first read's answer to the last read's start, in which the lease certainly stayed so."""
         return 0.0 if self._seen_at == -inf else max(0.0, self._asked_at - self._since)
 
     def is_stale(self, version: str | None, asked_at: float, answered_at: float) -> bool:
@@ -213,7 +236,11 @@ def are_apart(me: Claimant, found: OwnershipLease) -> bool:
 
 
 def recovers_owner(me: Claimant, found: OwnershipLease) -> bool:
-    """Whether a cluster with data was recovered from the owner, or has the data that the owner has yet to restore."""
+    """Whether this cluster, which has data, has at least the data that the lease stands for (rule 4).
+
+    Normally that means that it was recovered from the owner. If the owners are founders that are still restoring, it
+    means that this cluster is the one whose data they restore, or was recovered from that one.
+    """
     if found.restoring:
         return found.served == me.cluster_id or descends(me.cluster_id, me.term, found.served, found.served_term)
     # Only a recovery takes servers into another cluster, and it raises their term.
@@ -222,21 +249,28 @@ def recovers_owner(me: Claimant, found: OwnershipLease) -> bool:
 
 
 def succeeds(lease: OwnershipLease, me: Claimant) -> bool:
-    """Whether the lease's owner goes on from this cluster's data, directly or through other clusters."""
+    """Whether the lease's owner is a successor of this cluster, directly or through other clusters."""
     if me.is_empty or lease.cluster_id == me.cluster_id:
         return False
     if recovers_owner(me, lease):
-        # Founders that restore this cluster's data succeed it. Otherwise the owner came first, and this cluster later.
+        # Either founders are restoring this cluster's data, and so succeed it, or this cluster was recovered from the
+        # owner, and so is the later of the two.
         return lease.restoring
+    # A previous owner counts as this cluster if only recoveries lie between the two (`have_one_origin`).
     is_former = any(have_one_origin(former, me.cluster_id) for former in lease.previous_owners)
     return is_former or descends(lease.cluster_id, lease.term, me.cluster_id, me.term)
 
 
 def succession_of(lease: OwnershipLease, location: str) -> Succession | None:
-    """What the owner tells other clusters. None while it restores, because the cluster before may still return."""
+    """Which clusters the owner has replaced, for telling them if gossip meets them.
+
+    It is None while the owner restores, because the cluster before may still return.
+    """
     if lease.restoring or not lease.previous_owners:
         return None
     latest = dict([*lease.previous_owners.items()][-_TOLD_OWNERS:])
+    # `term // TERMS` counts the owner's recoveries, which is all that the receiver needs. So elections are rounded
+    # away.
     return Succession(
         lease.cluster_id, lease.term // TERMS * TERMS, location, lease.cluster_name or "", lease.peers, latest
     )
@@ -265,7 +299,8 @@ def lease_of_successor(
     if theirs.location != location or is_elsewhere(lease, me) or not succeeds(lease, me):
         return None
     if ours and theirs.cluster_id in ours.previous_owners:
-        # Each has replaced the other. A cluster that names itself has taken the target back, so it is the later one.
+        # Each has replaced the other, so one of them has taken the target back. That one finds its own id among its
+        # previous owners, and is the later of the two.
         is_later = theirs.cluster_id in theirs.previous_owners and me.cluster_id not in ours.previous_owners
         return lease if is_later else None
     return lease
@@ -279,6 +314,8 @@ def why_replaced(lease: OwnershipLease, me: Claimant, revision: int | None, loca
             f"{owner}, which is restoring this cluster's data, so this cluster accepts no writes. To keep this "
             "cluster, stop the new servers"
         )
+    # `restored` is the revision of this cluster from which the successor has gone on. The more is known, the more
+    # exactly the message says what the successor lacks.
     restored = lease.previous_owners.get(me.cluster_id)
     if restored is None:
         lacks = "may be missing its last writes"
@@ -298,7 +335,9 @@ def why_replaced(lease: OwnershipLease, me: Claimant, revision: int | None, loca
 def is_elsewhere(lease: OwnershipLease, me: Claimant) -> bool:
     """Whether the ownership lease's owner has another DNS name of peers, and no common cluster name.
 
-    This is stricter than `are_apart`, for which a different cluster name is enough.
+    This is stricter than `are_apart`, for which a different cluster name is enough. A cluster that has run without a
+    pause goes on serving beside a successor that is elsewhere, which may be a staging copy. That takes DNS names on
+    both sides, so a cluster whose peers are IP addresses is never elsewhere.
     """
     if lease.cluster_name and covers(me.cluster_name, lease.cluster_name):
         return False
@@ -308,8 +347,9 @@ def is_elsewhere(lease: OwnershipLease, me: Claimant) -> bool:
 def needs_put(me: Claimant, found: OwnershipLease, *, keeps_release: bool) -> bool:
     """Whether a claim has to write the lease. It always has to if the lease is another cluster's.
 
-    A founder, whose term is 0, need not write if another founder of the same cluster was first. keeps_release is set by
-    a sealed cluster, whose renewal must not undo its own release.
+    In two cases, the cluster's own lease is left as it is. A founder, whose term is 0, need not write if another
+    founder of the same cluster was first. And a sealed cluster, which sets `keeps_release`, must not undo its own
+    release.
     """
     return found.cluster_id != me.cluster_id or bool(me.term and not (found.released and keeps_release))
 
@@ -330,9 +370,10 @@ def claim(
 ) -> OwnershipLease:
     """The ownership lease to write in place of the one that was found.  Raises LeaseRefusedError.
 
-    backups: listed after the ownership lease was read.  location: the target, for people.
-    stale_s: after how long an unchanged ownership lease is stale.  Messages do not count down, since each new text is
-        logged.
+    backups: listed after the ownership lease was read.
+    location: the target's name, for messages.
+    is_stale: whether this server has seen the lease, or its absence, unchanged for long enough.
+    stale_s: how long that is. Messages name this time and not the time left, because each new text is logged.
     """
     if me.restored is not None:
         _check_restored(me, found, backups, location)
@@ -355,7 +396,11 @@ def claim(
 
 
 def _taken_over(found: OwnershipLease | None, backups: Sequence[Backup]) -> OwnershipLease:
-    """What a new owner keeps of another's ownership lease, or begins with."""
+    """What a new owner keeps of another cluster's lease, or begins with if there is none.
+
+    The old owner becomes a previous owner, unless it never got beyond its restore. The result always says `restoring`,
+    which `_renewed` clears at once for a cluster that has data.
+    """
     lease = found or OwnershipLease("", 0, (), (), "")
     if backups:
         lease = recorded(lease, backups[-1])
@@ -394,8 +439,14 @@ def with_previous_owners(lease: OwnershipLease, previous_owners: dict[str, int |
 
 
 def with_source(lease: OwnershipLease, source: dict[str, int | None], tail: Uncommitted | None) -> OwnershipLease:
-    """Record what founders have restored. source: as `previous_owners`. tail: the part of it that was uncommitted."""
+    """Record in the lease what founders have restored.
+
+    source: the id of the cluster whose data it was, with the revision that was restored. It has at most one item.
+    tail: the last of those writes, if they may never have been committed. The revision that is recorded is then
+        `tail.after`, the last one that certainly was.
+    """
     lease = with_previous_owners(lease, dict.fromkeys(source, tail.after) if tail else source)
+    # The tails of other previous owners are kept for as long as the lease lists those owners.
     others = lease.previous_owners.keys() - source.keys()
     tails = {owner: its for owner, its in (lease.uncommitted or {}).items() if owner in others}
     tails |= dict.fromkeys(source, tail) if tail else {}
@@ -466,6 +517,8 @@ def _check_own(me: Claimant, found: OwnershipLease, backups: Sequence[Backup], l
             f"{me.term}. If you rolled the data directories back to an earlier state on purpose, remove {NAME} from "
             "the target"
         )
+    # The cluster has data, although its lease says that the restore is still to come. So it has skipped the restore,
+    # and its backups would hide the real data.
     if found.restoring and (backups or found.ships) and not me.is_empty:
         raise LeaseRefusedError(
             "this cluster makes no backups, because one of its founders had no --backup-to and so it started without "

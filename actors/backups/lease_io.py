@@ -1,10 +1,14 @@
 """Reads, writes and probes the ownership lease at the target, and saves what this server has seen in a local file.
 
-`LeaseClient` does the I/O for the core in ownership.py. To *claim* the lease, it reads the lease, asks the core what to
-write in its place, and puts that on the condition that the lease is still unchanged. If another server was quicker, it
-begins again. Some targets accept only one write of a file in a second, so each put first waits for its *turn*.
+The *ownership lease* is a file that says which cluster may use the backup target. `LeaseClient` does the I/O for the
+core in ownership.py. To *claim* the lease, it reads the lease, asks the core what to write in its place, and puts that
+on the condition that the lease is still unchanged. If another server was quicker, it begins again. A renewal is a claim
+too. To *probe* is to test whether the target really enforces such conditions, which some services ignore.
 
-The file `watched` in the data directory holds a `LeaseObservation` (expiry.py).
+Some targets accept only one write of a file in a second, so each put first waits for its *turn*.
+
+The file `watched` in the data directory holds a `LeaseObservation`, which says above all for how long this server has
+seen the lease unchanged. So the wait for the lease's expiry goes on after a restart.
 """
 
 from __future__ import annotations
@@ -38,9 +42,10 @@ from storage.backup.target import LostRaceError, Stored, Target, TargetError
 FILE_NAME: Final = "watched"
 RACES_MAX: Final = 4
 ANSWER_S: Final = 1.0
-"""A write that takes longer begins again, so that a lost answer does not use up a stop.  A slow target gets more."""
+"""The least time that `retry` waits for an answer before it begins again. It is short, because a server that stops has
+only seconds, and one lost answer must not use them up."""
 ANSWER_MAX_S: Final = 4.0
-"""Beyond this the target's own patience counts."""
+"""Once `retry` would wait longer than this, it sets no limit, and the target's own time limits apply."""
 
 _NO_VERSION: Final = f'"{0:032}"'
 """A well-formed version that no file has, for `probe`."""
@@ -66,7 +71,7 @@ def load_seen(data_dir: Path, location: str) -> LeaseObservation:
 
 
 def save_seen(data_dir: Path, seen: LeaseObservation) -> None:
-    """Keep it for the next process, if the disk allows."""
+    """Keep what was seen for the next process. A failure of the disk is ignored, as if the file had been lost."""
     draft = data_dir / f"{FILE_NAME}.new"
     with suppress(OSError):
         draft.touch(0o600)
@@ -75,11 +80,16 @@ def save_seen(data_dir: Path, seen: LeaseObservation) -> None:
 
 
 class LeaseClient:
-    """Brings the target's answers to the core.  flush: called after each, since it may have changed the verdict."""
+    """Makes the requests for the lease, and brings the target's answers to the core.
+
+    flush: called after each call of the core, which may have changed its verdict on whether this server may serve.
+    """
 
     def __init__(self, context: Context, target: Target, core: Ownership, flush: Callable[[], None]) -> None:
         self._context, self._target, self._core, self._flush = context, target, core, flush
         self.reading, self.writing = asyncio.Lock(), asyncio.Lock()
+        """Held by `read`, and by `claim` and `probe`. The actor looks at them to avoid queueing behind a target that
+        hangs."""
         self._written: Stored | None = None
         """The ownership lease as this server has last written it; None if it may have changed."""
         self._answer_s = ANSWER_S
@@ -88,7 +98,10 @@ class LeaseClient:
         """How many claims are under way or waiting. A probe gives its turn up to them."""
 
     async def read(self) -> LeaseReading:
-        """Read the ownership lease.  Raises TargetError, and LeaseRefusedError if it is damaged."""
+        """Read the lease for the count of its expiry, which a failure of the target restarts.
+
+        Raises TargetError, and LeaseRefusedError if the lease is damaged.
+        """
         async with self.reading:
             asked_at = time_of(self._context)
             try:
@@ -116,7 +129,8 @@ class LeaseClient:
         """
         async with self._claiming():
             if keeps_release and self._written and self._target.write_delay_s(NAME):
-                # It was renewed within this second, and a sealed cluster needs the next turn for its release.
+                # This server has written the lease within the last second, so the renewal is skipped. It would take the
+                # next turn, which a sealed cluster needs for its release.
                 lease = decode(self._written.data, str(self._target))
                 if lease.term == me.term:
                     return lease, []
@@ -138,8 +152,9 @@ class LeaseClient:
         """
 
         async def is_taken(data: bytes, version: str | None) -> bool:
+            """Whether the target accepts this put. Raises TargetError if it fails, or to give way to a claim."""
             if await self._await_turn() and self._claims:
-                raise TargetError("a claim needs this turn")  # the probe follows the next renewal
+                raise TargetError("a claim needs this turn")  # The probe is repeated after the next renewal.
             try:
                 async with self._target.within(self._answer_s):
                     await self._target.put(NAME, data, replaces=version)
@@ -167,6 +182,7 @@ class LeaseClient:
             except TimeoutError:
                 self._answer_s *= 2
             else:
+                # The next request gets four times as long as this one took, so the patience shrinks again too.
                 self._answer_s = max(ANSWER_S, 4 * (self._context.now() - began))
                 return outcome
 
@@ -195,9 +211,11 @@ class LeaseClient:
     ) -> tuple[OwnershipLease, list[Backup]]:
         """Read the lease, have the core decide, and put the result. Raises LostRaceError if the lease has changed."""
         asked_at = time_of(self._context)
+        # `_written` is cleared until the put has succeeded, so that the next claim reads the lease after any failure.
         stored, self._written = self._written, None
         # A plain renewal saves the read if the target honours the conditions of a put (`fences`), because the put
-        # itself then fails if the lease has changed.
+        # itself then fails if the lease has changed. Founders and a sealed cluster always read, because they may end
+        # without a put.
         if not (stored and self._core.fences) or me.is_empty or keeps_release:
             stored = await self._target.read(NAME)
         reading = self._decode(stored, asked_at)
@@ -216,6 +234,7 @@ class LeaseClient:
             # Founders must not take the lease if they lack the backup key that the listing has named.
             self._target.check_key()
         lease = self._core.next_lease(me, found, backups, is_stale=is_stale)
+        # The target is empty, and its name may be mistyped, so that the real backups would be elsewhere.
         if me.is_empty and not backups and (why := self._target.why_no_first_start()):
             raise LeaseRefusedError(why)
         if change:

@@ -1,8 +1,19 @@
-"""What the actors of a server ask of its `mark` actor (ownership_actor.py).  A `Permit` answers the first three.
+"""The messages of the actor `mark`, which looks after the ownership lease and decides whether its server may serve.
 
 The *ownership lease* is the file `quorate.mark` at the backup target.  It says which cluster may write there, and that
 cluster's leader renews it.  The *founders* of a new cluster may claim it once it is released or has expired, and then
 restore the data.  That makes their cluster the *successor* of the old one.
+
+`mark` gives its decision as a *verdict*, which is a permission to serve that runs out unless it is extended. The
+messages below come in four groups:
+
+- An actor that needs the lease for a backup sends `HoldLease`, `RecordBackup` or `ReleaseLease`, and gets a `Permit`.
+- A server without data of its own asks for a `DryRun`, to learn whether it is going to be restored.
+- A server with data but no quorum asks for a `RecoveryOutlook`, to learn whether the target has all of its data.
+- `OwnershipStatus` carries errors and the verdict to operators and to other servers.
+
+Only `Sealed` goes to another actor. Some names on the wire, such as "mark.news" and "trouble", are older than the names
+of their classes and fields. They stay, because other releases use them.
 """
 
 from typing import Final
@@ -19,7 +30,7 @@ ASK_TIMEOUT_S: Final = 60.0
 
 @message("mark.hold", retry=False)
 class HoldLease(Struct, frozen=True):
-    """Renew or claim the ownership lease now.  That ends a release.  Only the leader gets a yes."""
+    """Renew or claim the ownership lease now, even if this cluster has released it.  Only the leader gets a yes."""
 
 
 @message("mark.record", retry=False)
@@ -67,7 +78,8 @@ class DryRun(Struct, frozen=True):
     is_refused: bool = False
     """True if the server cannot restore until an operator repairs the target or a setting."""
     owner_version: str | None = None
-    """The version of the ownership lease, if another cluster has served with it. It changes while that one lives."""
+    """The version of the lease's file, if the owner is another cluster that has served and has not released the lease.
+    A version that keeps changing shows that this owner is alive."""
 
 
 @message("mark.prospect_request", retry=False)
@@ -95,7 +107,7 @@ class RecoveryOutlook(Struct, frozen=True):
     silent_s: float = 0.0
     """For how long this server has seen the ownership lease unchanged, also before its restarts."""
     expires_in_s: float = 0.0
-    """How long the ownership lease still has to stay unchanged until it expires."""
+    """How much longer the ownership lease has to stay unchanged before it expires."""
     is_released: bool = False
     """True if the cluster has stopped in order, so that the target has every acknowledged write."""
 
@@ -109,6 +121,7 @@ class OwnershipStatusRequest(Struct, frozen=True):
 class OwnershipStatus(Struct, frozen=True):
     """The state of the ownership lease and of the restore. The leader also sends it to the other servers."""
 
+    # What operators are told about the lease and the restore:
     error: str = field(default="", name="trouble")
     """Why the cluster does not hold the ownership lease, or does not serve yet."""
     restored: str = ""
@@ -121,24 +134,33 @@ class OwnershipStatus(Struct, frozen=True):
     """True if the restore has failed for a reason that needs an operator."""
     had_backup: bool = False
     """True if the restore has found a backup. False at a first start."""
+
+    # The rest is mainly for other servers, which serve on the sender's word without asking the target themselves:
     may_serve: bool = field(default=True, name="is_cleared")
     """True if the sender's verdict is valid."""
     has_paused: bool = False
-    """True if the sender's verdict has expired at some time since the target last answered."""
+    """True if the sender's verdict has run out at some time after the target last answered. A successor may have begun
+    during that pause."""
     yields: bool = False
-    """True if `error` is about a successor."""
+    """True if the sender's cluster has stopped serving to give way to a successor. `error` then describes the
+    successor."""
     state: str = ""
-    """The value of an `OwnershipState` of ownership.py."""
+    """How the cluster stands at the target, such as "owner", "cut off" or "replaced" (`OwnershipState`)."""
     succession: Succession | None = None
     """The clusters that this one has replaced. Followers learn them here, because only the leader reads the target."""
     progress: list[Progress] = []
     """How far the leader has come with the restore, while it restores."""
     fenced_in_s: float | None = None
-    """How long the sender may still serve by the rule of self_fencing.py; None if that rule does not apply there."""
+    """With --auto-recover, a cluster pauses if it reaches neither the target nor all servers that could found a
+    successor. This is the time left until the sender pauses for that reason, or None if that limit does not apply to it
+    at present."""
     counted: list[str] = []
-    """The servers that count for that rule."""
+    """The ids of those servers that could found a successor."""
 
 
 @message("mark.sealed", retry=False)
 class Sealed(Struct, frozen=True):
-    """To the actor `final`: the cluster was sealed since it has a successor.  Lift that once it is the owner again."""
+    """From `mark` to the actor `final`: `mark` has sealed the cluster, because it has found a successor.
+
+    `final` then keeps trying to lift the seal, which succeeds only if the cluster gets the ownership lease back.
+    """

@@ -2,9 +2,15 @@
 
 Only the leader knows what is wrong. It tells the other servers, so that `health` reports the problem on every server.
 
-The leader's core notes its errors in `lease_error` and `restore_error`, and `publish` makes a status of them in each
-round. A follower gets that status through `heard`. Errors that come from elsewhere run out, so that those of a former
-leader do not stay for ever. `stale_s` is the time after which the lease expires.
+The status is an `OwnershipStatus`, whose texts are called *lines*. A server's status comes from one of three sources:
+
+- On the leader, ownership.py notes its errors in `lease_error` and `restore_error`, and `publish` makes a status of
+  them about once a second.
+- A follower gets the leader's status through `heard`.
+- A *founder*, which is an empty server that has no cluster yet, notes through `say` why it cannot found one.
+
+Only the leader's own errors last. All others run out unless they are repeated, so that those of a former leader do not
+stay for ever. A follower keeps them for `stale_s`, which is the lease's expiry.
 """
 
 import logging
@@ -44,25 +50,33 @@ class LeaseReport:
         self._tells_until = -inf
         """Until when the leader keeps sending its status to the other servers."""
         self._founders: set[str] = set()
-        """The servers of the cluster when this one restored.  Later ones get the present data, so they are not told."""
+        """The ids of the servers that the cluster had when this leader finished its restore. Only they get the line
+        about the restore, because a server that joins later gets the present data and not the backup."""
 
     def current(self, now: float) -> OwnershipStatus:
         """The latest status, without an error, a warning or progress that is out of date."""
         return self.latest if now < self._current_until else replace(self.latest, error="", warning="", progress=[])
 
     def say(self, why_not: str, *, until: float) -> None:
-        """Show why this server founds no cluster.  Gossip logs it."""
+        """Show, up to the time `until`, why this founder cannot found a cluster.  Gossip logs the reason."""
         self.latest, self._current_until = OwnershipStatus(why_not), until
 
     def heard(self, status: OwnershipStatus, now: float) -> None:
-        """Take the leader's lines."""
+        """Take the leader's lines, with unprintable characters escaped.
+
+        The line about the restore is kept if the leader sends none, because a later leader may not know of it.
+        """
         restored = escaped(status.restored) or self.latest.restored
         self._note(replace(status, error=escaped(status.error), restored=restored, warning=escaped(status.warning)))
         self._progress.show(now, next(iter(status.progress), None))
         self._current_until = now + self._stale_s
 
     def leader_has_no_error(self) -> None:
-        """Drop a former leader's error.  The present one may never have heard it, and then does not take it back."""
+        """Drop an error that a former leader has sent.
+
+        A leader sends its status only during a fault and after a change. If the present leader has never heard of the
+        error, it has nothing to send, so the follower has asked it.
+        """
         self.latest = replace(self.latest, error="", cannot_restore=False)
 
     def stepped_down(self, *, until: float) -> None:
@@ -128,7 +142,8 @@ class LeaseReport:
         )
         self._current_until = inf
         if self.latest != before or error or warning or self.latest.progress:
-            self._tells_until = now + self._stale_s  # a founder may join late
+            # The status is repeated for a while, because messages may be lost, and a founder may join late.
+            self._tells_until = now + self._stale_s
         return {
             peer.address: self.latest if peer.id in self._founders else replace(self.latest, restored="")
             for peer in peers

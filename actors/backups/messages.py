@@ -3,6 +3,11 @@
 They keep the *target* up to date, which is the folder or bucket of --backup-to. `backups` uploads *bases*, which are
 whole backups. `shipper` uploads the changes in between, as a log of numbered *segments*. If it cannot continue that
 log, it writes a *gap*, and only a new base makes later changes restorable. `backup_key` has the keys for encryption.
+
+A base's `log_from` is the number of the segment with which the log goes on after that base. The *ownership lease* is
+the file that says which cluster may write to the target. A *survivor* is a server that has data but no quorum.
+
+Some names on the wire are older than the names of their classes. They stay, because other releases use them.
 """
 
 from __future__ import annotations
@@ -17,6 +22,7 @@ class BackUp(Struct, frozen=True):
     """Back up now. The answer is a Json with the reason for a failure, or "" once the backup is at the target."""
 
     final: bool
+    """Whether this is the last backup of a sealed cluster, which is written even if the store has not changed."""
 
 
 @message("backups.break_off", retry=False)
@@ -34,13 +40,17 @@ class BackupStatus(Struct, frozen=True):
     """How the backups go, as the leader knows it. Times are in seconds since the epoch, 0 if unknown.
 
     latest, latest_at: the name and the time of the latest backup at the target.
-    current_at: when the target was last found or made to hold the store as it was then.
+    current_at: the latest time at which the target's latest base was known to match the store. It advances without a
+        new upload if the store has not changed.
     error: why the last attempt has failed; "" if it has not.
-    ships: whether changes are shipped between backups. shipped_revision: the last one in the target's log.
+    ships: whether changes are shipped between backups.
+    shipped_revision: the last revision in the target's log.
     unshipped_s: the age of the oldest write that the target could not restore; 0 if there is none.
     ship_error: why shipping fails; "" if it does not.
-    upkeep_error: a warning that the target does not restore, that old files are not pruned, or that one is damaged.
-    unrestorable: whether it is the first of these.
+    upkeep_error: a warning that the target cannot be restored, that old files are not pruned, or that a file is
+        damaged.
+    key_warnings: the warnings about encryption, from the latest `BackupKeyChanged`.
+    unrestorable: whether `upkeep_error` says that the target cannot be restored.
     """
 
     target: str
@@ -59,7 +69,11 @@ class BackupStatus(Struct, frozen=True):
 
 @message("backup_key.request")
 class BackupKeysRequest(Struct, frozen=True):
-    """Ask a server for its BackupKeys. packed_for: the asker's own fingerprint, if it lacks an earlier key."""
+    """Ask a server for its BackupKeys.
+
+    packed_for: set if the asker lacks an earlier key, and wants the keys themselves. It is the fingerprint of the
+        asker's --backup-key, with which the answer is encrypted.
+    """
 
     packed_for: str = ""
 
@@ -80,7 +94,11 @@ class BackupKeys(Struct, frozen=True):
 
 @message("backup_key.news", retry=False)
 class BackupKeyChanged(Struct, frozen=True):
-    """For the leader's `backups`. outdated: the latest base or the log, if that is not under the key in use."""
+    """From the leader's `backup_key` to its `backups`. It comes every second, even if nothing has changed.
+
+    outdated: the name of the file with which a restore would begin, if that file is not encrypted with the key in use.
+        A new base is then due.
+    """
 
     warnings: list[str]
     outdated: str = ""
@@ -92,7 +110,8 @@ class ShipTail(Struct, frozen=True):
 
     The answer is a ShippingStatus. It comes when all is shipped, or at the first failure.
 
-    catches_up: a leader first waits for what its followers have committed. That takes a quorum.
+    catches_up: a follower may commit an entry before its leader does. With this flag, a leader first waits until it has
+        applied such entries too, which takes a quorum.
     """
 
     catches_up: bool = False
@@ -117,11 +136,13 @@ class ShippingStatus(Struct, frozen=True):
     ships: false for a program's own state machine, of which only whole backups are made.
     why_not: why the target could not restore all that was asked for; "" if it could.
     revision: the last one in the target's log.
-    needs_base: the log has a gap, and only a whole backup helps.
-    unshipped_s: as in BackupStatus. number: of the last segment that is known, or 0. awaits_base: as in a Segment.
+    needs_base: the log has a gap, or cannot be continued, so only a whole backup helps.
+    unshipped_s: the age of the oldest write that the target could not restore; 0 if there is none.
+    number: that of the last segment that is known to be in the log, or 0.
+    awaits_base: the least `log_from` that a base needs to repair the log's last gap; 0 without an open gap.
     before_gap: the time of the last change before the last gap that this server has written, or 0.
     lacks_from: the target has all changes that are dated before this time of day; 0 if no such time is known.
-    is_slow: the last request ran out of time, so a longer wait may help.
+    is_slow: the last request to the target failed after a long wait, so more patience may help.
     """
 
     ships: bool = False
@@ -138,12 +159,12 @@ class ShippingStatus(Struct, frozen=True):
 
 @message("shipper.tail_request")
 class ShippingStatusRequest(Struct, frozen=True):
-    """From a follower, which drops what is shipped. The answer is a ShippingStatus."""
+    """A follower asks its leader what is shipped, so that it can forget those changes. Answered with ShippingStatus."""
 
 
 @message("shipper.based", retry=False)
 class BaseUploaded(Struct, frozen=True):
-    """The target has a good backup of this cluster, after which the log goes on with this number."""
+    """From `backups` to `shipper`: the target has a good base of this cluster, which may repair a gap in the log."""
 
     log_from: int
 
@@ -170,4 +191,7 @@ class IsTargetAhead(Struct, frozen=True):
 
 @message("final.throttled", retry=False)
 class Throttled(Struct, frozen=True):
-    """The target takes one write of the ownership lease a second, so a stop has few to spend."""
+    """From `mark` to `final`: the target accepts only one write of the ownership lease a second.
+
+    A stop then has no time for a backup that is not needed, because each backup writes the lease twice.
+    """

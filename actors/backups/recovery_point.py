@@ -1,8 +1,13 @@
 """Finds out how much of a cluster's history the backup target has, so that `recover` drops no writes unknowingly.
 
-A survivor may be behind the target, because the lost leader may have shipped writes that never reached the survivor.
-The answer is a `RecoveryPoint` (shipping.py), which the caller compares with the end of the survivor's Raft log. It
-comes from the cluster's last segments in the target's log, or from its latest base if the log has none.
+A *survivor*, which has data but no quorum, may be behind the target, because the lost leader may have shipped writes
+that never reached the survivor. The answer is a `RecoveryPoint`. It has the last revision that the target can restore,
+and the `term` and `index` of an entry of Raft's log up to which the target has all changes. `has_more` says that the
+target may have changes beyond that entry too. The caller compares the point with the end of the survivor's Raft log.
+
+Two logs meet here. The *target's log* is a series of numbered *segments* of changes, stored in files called *parts*.
+The point comes from the cluster's last segments there. If there are none, it comes from the cluster's latest *base*,
+which is a whole backup. A base's `log_from` is the segment with which the target's log goes on after it.
 
 The file also has the texts with which `recover` refuses or warns.
 """
@@ -24,7 +29,8 @@ from storage.backup.segments import FOLDER, Part, Segment, cover, missing, part_
 from storage.backup.target import Target, hedged, in_thread
 
 LOOK_BACK: Final = 64
-"""So many of the log's last objects are searched for a segment that names its entry of Raft's log."""
+"""So many of the last parts are searched for a segment that names its entry of Raft's log. A segment does so only if it
+has reached the state that its writer had at the time."""
 
 TARGET_AHEAD: Final = "the backup target has later writes than this server"
 WAYS_ON: Final = (
@@ -40,7 +46,11 @@ _Scratch: TypeAlias = Callable[[], AbstractAsyncContextManager[BinaryIO]]
 
 
 async def recovery_point_of(target: Target, cluster_id: str, scratch: _Scratch, patience_s: float) -> RecoveryPoint:
-    """Ask the target. Raises BackupError. patience_s: for its first answer; a target that answers is waited for."""
+    """Find out how much of this cluster the target has. Raises BackupError.
+
+    patience_s: the time limit for the first answers. A target that has answered once is then waited for. `hedged` sends
+        a request again while no answer comes.
+    """
     async with target.within(patience_s):
         entries, stored = await asyncio.gather(
             hedged(partial(recent_entries, target)), hedged(partial(target.read, LEASE_NAME))
@@ -64,19 +74,22 @@ async def recovery_point_of(target: Target, cluster_id: str, scratch: _Scratch, 
 async def _of_log(folder: Target, parts: Sequence[Part], cluster_id: str, log_from: int) -> RecoveryPoint | None:
     """Go back through the log to the last segment that names its entry of Raft's log.
 
-    Returns None if the log has nothing of this cluster. `log_from` is that of the cluster's latest base.
+    Returns None if the log is empty, or if the walk meets another cluster's segment before it has found one of this
+    cluster that can be restored. `log_from` is that of the cluster's latest base.
     """
+    # `revision` is that of the latest segment that can be restored, which is the first one to get past the two tests.
     revision, has_more = None, False
     for part in reversed(parts):
         for segment in reversed(await _segments(folder, part)):
             if segment.cluster_id != cluster_id:
                 return None if revision is None else RecoveryPoint(revision, has_more=has_more)
             if segment.awaits_base > log_from or not segment.frames:
-                continue  # Nothing after a gap can be restored without its base.
+                continue  # The segment is empty, or follows a gap that no base has repaired, so it cannot be restored.
             if revision is None:
                 revision = segment.frames[-1].revision
-            # `index` is the entry of Raft's log up to which all is shipped. A takeover begins the cluster's log, so
-            # nothing of the cluster comes before it.
+            # `index` is the entry of Raft's log up to which all is shipped, or 0 if the segment does not say. A
+            # takeover is the segment that founders write after their restore, so nothing of the cluster comes before
+            # it.
             if segment.index or segment.frames[-1].kind == "takeover":
                 return RecoveryPoint(revision, segment.term, segment.index, has_more)
             has_more = True  # This segment has changes, but does not say from which entries.
@@ -95,5 +108,6 @@ async def _of_base(target: Target, base: Backup, scratch: _Scratch) -> RecoveryP
     async with scratch() as file:
         await target.download(base.name, file)
         head = BackupReader(file, f"{base.name} at {target}").head
-    # The revision of a program's own state is an index of Raft's log.
+    # For a program's own state machine (`head.app`), the head's revision is an index of Raft's log. For the key-value
+    # store, it is the store's revision, and no entry is known.
     return RecoveryPoint(None, index=head.revision) if head.app else RecoveryPoint(head.revision, has_more=True)

@@ -2,6 +2,10 @@
 
 The test has two steps. The *plan* needs only listings, so a leader makes a plan in each round of compaction. The
 *rehearsal* then downloads and verifies every file of the plan, and so costs as much as a restore.
+
+A restore reads the latest *base*, which is a whole backup, and then the *log* of later changes, in numbered segments. A
+listing alone cannot show that the newest files are gone. So the *ownership lease*, which the leader keeps rewriting,
+names the latest base (`latest`) and a segment that the log has reached (`shipped`).
 """
 
 from __future__ import annotations
@@ -26,12 +30,16 @@ TRIAL_BUFFER_BYTES: Final = 4 << 20
 def why_no_plan(lease: OwnershipLease, backups: Sequence[Backup], log: Log) -> str:
     """What a restore of the latest state would miss, or find damaged; "" if the listings show nothing.
 
-    log: at least from `tail_number` on. Trust a reason only if the ownership lease was read before the listings.
+    log: the log's files, at least from the latest base on, with the contents of those that were read.
+
+    Trust a reason only if the lease was read before the listings. A later lease may name files that they cannot show.
     """
     if why := _why_no_base(lease, backups):
         return why
     if backups and not (backups[-1].log_from or lease.ships):
-        return ""  # The log is that of an earlier cluster, and no base of this one would lead past it.
+        # The owner ships no changes, so any log is left over from an earlier cluster, and a restore does not need it.
+        return ""
+    # `parts` are the files that a restore would read after the base, and `hole` is the error for the first missing one.
     parts, hole = route(log.chain, tail_number(backups), last_number(log.chain, backups, lease.shipped))
     damages = (log.contents[part.name].damage for part in parts if part.name in log.contents)
     return next(filter(None, damages), str(hole or ""))
@@ -40,8 +48,11 @@ def why_no_plan(lease: OwnershipLease, backups: Sequence[Backup], log: Log) -> s
 async def why_not_restorable(target: Target, scratch: Scratch, state: tuple[str, int] | None = None) -> str:
     """Rehearse a restore of the latest state. Returns why it fails or loses shipped writes, or "".
 
-    state: a cluster's id, and a revision that the restore must reach.
-    Raises TargetError and the files' OSError, which say nothing about the backups.
+    scratch: opens a temporary file for the download.
+    state: a cluster's id and a revision. The restored state must be that cluster's, and reach that revision.
+
+    Raises TargetError if the target fails, and OSError if a temporary file does. Neither says anything about the
+    backups.
     """
     try:
         stored = await target.read(NAME)
@@ -51,10 +62,11 @@ async def why_not_restorable(target: Target, scratch: Scratch, state: tuple[str,
         reaches = lease.shipped if lease else 0
         async with fetched(target, scratch, reaches=reaches, buffer_bytes=TRIAL_BUFFER_BYTES) as found:
             await in_thread(lambda: _read_through(found))
-    except TargetError:
+    except TargetError:  # This is a BackupError too, so it has to get past the next clause.
         raise
     except (BackupError, LeaseRefusedError) as error:
         return str(error)
+    # `lacks` says which shipped changes could not be restored, for example those after a gap in the log.
     if found.lacks or state is None:
         return found.lacks
     cluster_id, revision = state
@@ -66,6 +78,7 @@ async def why_not_restorable(target: Target, scratch: Scratch, state: tuple[str,
 
 
 def _why_no_base(lease: OwnershipLease | None, backups: Sequence[Backup]) -> str:
+    """Why founders would refuse the latest base, or "". They never fall back on an older base by themselves."""
     if lease and is_latest_gone(lease, backups):
         return f"the latest backup, {escaped(lease.latest)}, is missing"
     if backups and not backups[-1].is_good:
@@ -77,6 +90,7 @@ def _read_through(found: ReplayedBackup) -> None:
     """Read every byte of a backup, which verifies it."""
     state = found.read()
     if isinstance(state, BackupReader):
+        # The base is the whole state. In the other branch, the log's changes are laid over it.
         state.check()
     else:
         for _ in state.pairs():

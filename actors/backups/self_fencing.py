@@ -1,7 +1,9 @@
 """With --auto-recover, stops a cluster before a part of it that is cut off can begin a successor. This is a pure core.
 
-A survivor steps aside only after it has watched the ownership lease stay unchanged for the lease's whole expiry, and
-has had no leader all that time (ownership.py). So no successor can begin within that time after either of these:
+A server without a quorum may empty itself, and restore the backups into a new cluster, the *successor*. Two clusters
+would then serve if the old majority were only cut off. But such a server first has to watch the target's *ownership
+lease* stay unchanged for the lease's whole expiry, and must have had no leader all that time. So no successor can begin
+within one expiry after either of these:
 
 - The leader has renewed the ownership lease.
 - The leader has heard from every server that could begin a successor.
@@ -9,11 +11,15 @@ has had no leader all that time (ownership.py). So no successor can begin within
 The cluster serves for a share of the expiry after the later of the two, and then pauses. So an outage of the target
 alone pauses nothing, and neither does the loss of a server alone.
 
-The servers that *count* are the voters and the standbys that answer. A server goes on counting when it loses its vote,
-because it cannot know that behind a partition. It stops counting when it is a silent standby while the leader renews
-the lease, since it has then been replaced, or when it is removed before the pause. It also stops counting at any time
-when it has left, because that is its own word or an operator's. A removal alone never ends a pause, because the leader
-also removes servers that may only be cut off.
+The servers that *count* are those that could begin a successor: all voters, and the standbys that answer. A server goes
+on counting when it loses its vote, because it cannot know that behind a partition. It stops counting in three cases:
+
+- It is a silent standby while the leader renews the lease, since it has then been replaced (`renewed`).
+- Raft removes it while the cluster still serves (`look`). A removal never ends a pause, because the leader also removes
+  servers that may only be cut off.
+- Gossip lists it as having left, because that is its own word or an operator's (`members_seen`). This can end a pause.
+
+Only the leader measures these times. The other servers copy its remaining time and its servers that count (`told`).
 
 The rule assumes that clocks run at about the same rate. A virtual machine that is paused, and whose clock stands still
 meanwhile, can serve for the rest of its time when it goes on.
@@ -37,6 +43,7 @@ class SelfFence:
 
     def __init__(self, server_id: str, expiry_s: float, counted: Iterable[str]) -> None:
         self._server_id, self._hold_s = server_id, SERVING_SHARE * expiry_s
+        """`_hold_s` is how long the cluster serves after a proof that no successor has begun: 22.5 s of 30 s."""
         self.until = -inf
         """The time up to which no successor can have begun, less a margin. It only ever rises."""
         self.counted = frozenset(counted)
@@ -51,13 +58,13 @@ class SelfFence:
         self.counted -= self._left
 
     def renewed(self, raft: RaftStatus, asked_at: float) -> None:
-        """The target has taken this leader's renewal."""
+        """The target has accepted the renewal that this leader sent at `asked_at`."""
         self.until = max(self.until, asked_at + self._hold_s)
-        if raft.established:
+        if raft.established:  # Only a leader's status says which servers answer.
             self.counted = self._present(raft)
 
     def look(self, raft: RaftStatus, now: float) -> None:
-        """As the leader, note how long ago each server that counts was heard."""
+        """As the leader, update the servers that count, and extend `until` from when all of them were last heard."""
         peers = {peer.id: peer for peer in raft.peers}
         if now < self.until:
             self.counted &= peers.keys()
@@ -66,13 +73,20 @@ class SelfFence:
         self.until = max(self.until, now - silent_s + self._hold_s)
 
     def told(self, left_s: float | None, counted: Iterable[str], asked_at: float) -> None:
-        """Take the word of the leader or of a voter. left_s: None if that server does not follow this rule."""
+        """Copy what the leader, or a voter that still serves, has answered to a question sent at `asked_at`.
+
+        left_s: how long that server may still serve. With None it has no such limit, and the full time is granted.
+        counted: the servers that count for it. If it names none, this server keeps its own.
+        """
         hold_s = self._hold_s if left_s is None else min(left_s, self._hold_s)
         self.until = max(self.until, asked_at + hold_s)
         self.counted = frozenset(counted) - self._left or self.counted
 
     def is_due(self, now: float) -> bool:
-        """Whether a follower should ask its leader, so that it has time to renew the lease if it has to take over."""
+        """Whether a follower should ask its leader for more time, which is so once a quarter of its time is used.
+
+        It asks that early so that, if it becomes the leader, it has enough time left to renew the lease.
+        """
         return self.until - now < SERVING_SHARE * self._hold_s
 
     def missing(self, raft: RaftStatus) -> list[str]:
@@ -94,7 +108,8 @@ class SelfFence:
             return inf
         if peer.id == self._server_id:
             return 0.0
-        # A new leader takes all servers to be heard until they have had time to answer.
+        # A new leader starts `heard_s_ago` at 0 for every server. A server has really answered only if it has
+        # acknowledged an entry, or is receiving a snapshot.
         has_answered = peer.match_index or peer.snapshot
         if not has_answered or peer.heard_s_ago is None:
             return inf

@@ -5,12 +5,18 @@ It has three tasks:
 
 - `_keep_cutting` asks Raft for the latest changes about once a second, and gives them to the core. That is a *cut*. The
   changes come as *frames*, each of which leads from one revision to a later one.
-- `_keep_shipping` carries out the core's steps at the target, such as finding the log's end or uploading a segment.
-- `_follow` asks the leader what it has shipped, so that a follower can drop those frames.
+- `_keep_shipping` carries out the core's steps at the target, such as finding the log's end or uploading a *segment*,
+  which is a numbered file of frames. If the log cannot be continued, the segment holds a *gap*, and later changes can
+  be restored only from a new *base*, which is a whole backup.
+- `_follow` asks the leader what it has shipped. A follower keeps its frames until they are shipped, in case it becomes
+  the leader.
 
 Other actors can have the *tail* shipped at once, which is all that this server has applied (`ShipTail`). For a
-recovery, the actor also says whether the target is ahead of this server (`IsTargetAhead`), and ships a survivor's
-uncommitted writes (`HandOverLog`).
+recovery, the actor also says whether the target is ahead of this server (`IsTargetAhead`). And it ships the uncommitted
+writes of a *survivor*, a server without a quorum that is about to give up its data (`HandOverLog`).
+
+`self._core.server` says how this server stood at the last cut: `ships` if it runs the key-value store, `serves` if that
+store has been restored too, and `leads` if it is a leader that has applied an entry of its term.
 """
 
 from __future__ import annotations
@@ -62,11 +68,11 @@ from transport.telemetry.logs import logger
 from transport.wire import Json
 
 CUT_EVERY_S: Final = 1.0
-"""Frames are at most this long whatever --ship-every is, so a restore can go to any second."""
+"""The longest time between cuts, whatever --ship-every is. A restore takes whole frames, so it can go to any second."""
 STARTING_S: Final = 0.25
 """How soon it cuts again while the cluster restores, or a new leader catches up."""
 ANSWER_S: Final = 1.0
-"""The least patience with a request. It doubles while requests run out of it."""
+"""The least *patience*, which is the time limit of a request to the target. It doubles after each slow failure."""
 ANSWER_MAX_S: Final = 16.0
 """Once the patience has grown beyond this, only the target's own time limits apply."""
 SLOW_BYTES_PER_S: Final = 2 << 20
@@ -89,14 +95,15 @@ class ShipperActor(Actor):
         self._cutting = asyncio.Lock()
         self._cut_is_due, self._step_is_due = asyncio.Event(), asyncio.Event()
         self._askers: list[tuple[int, asyncio.Future[ShippingStatus]]] = []
-        """Those who wait for the tail, each with the revision that it ends at."""
+        """The ShipTail requests that wait for their answer, each with the revision that has to be shipped first."""
         self._answer_s, self._is_slow = ANSWER_S, False
         """The present patience with a request, and whether the last request has failed after a long wait."""
         self._just_stored: LogEnd | None = None
-        """The log's end if the previous step stored a segment, which saves reading that segment back."""
+        """The log's end if the previous step stored a segment. If the core then asks for the log's end, `_find` still
+        lists the log, but need not read that segment back."""
         self._preview: Preview | None = None
-        """The changes that this server's uncommitted entries would make. They are kept for the next attempt, because
-        Raft may have to apply those entries to tell, and then restarts."""
+        """The changes that this server's uncommitted entries would make. They are kept for the next attempt, because a
+        preview is expensive: Raft may have to apply those entries, and then restart to undo that."""
         self._is_failing = False
         """Whether a failure has been logged, and no upload has worked since."""
 
@@ -115,7 +122,7 @@ class ShipperActor(Actor):
     @handles(LeaderChanged)
     def _on_leader(self, msg: LeaderChanged, sender: Sender) -> None:
         self._leader = msg
-        if msg.leader:
+        if msg.leader:  # A leader will commit or replace the uncommitted entries.
             self._preview = None
         self._cut_is_due.set()
 
@@ -145,6 +152,7 @@ class ShipperActor(Actor):
         try:
             await self._cut()
             if msg.catches_up and self._core.server.is_behind:
+                # This server leads, but a follower may have committed more than this server has applied.
                 await self._copy.catch_up(final=False)
                 await self._cut()
         except (BackupError, QuorateError, AskError) as error:
@@ -180,6 +188,7 @@ class ShipperActor(Actor):
         try:
             if not (preview := await self._preview_of(msg)):
                 return Json("this server has not finished applying its log")
+            # `_ship_uncommitted` returns a reason if the writes do not fit, and that becomes the answer None.
             return Json(None if preview.frames and await self._ship_uncommitted(preview) else "")
         except (BackupError, QuorateError, AskError) as error:
             return Json(f"the last entries of this server's log have not been shipped yet: {error}")
@@ -202,6 +211,8 @@ class ShipperActor(Actor):
         The log's end is read back after each segment, because the survivor is about to give up the only other copy.
         """
         number = 0
+        # `next_segment` returns a text when there is nothing more to put. After a lost race, it sees the winner's
+        # segment.
         while isinstance(step := next_segment(await self._find(number, None), preview), Segment):
             number, data = step.number, step.encode()
             with suppress(LostRaceError):
@@ -230,6 +241,7 @@ class ShipperActor(Actor):
             self._core.cut(self.context.boot_now(), cut)
 
     async def _ask_store(self, after: int | None, *, is_recall: bool = False, until: int = 0) -> ChangeBatch:
+        """Ask Raft for the frames after a revision. A *recall* gets one old frame from the store's history instead."""
         request = ChangeBatchRequest(
             after, self._core.backlog.segment_bytes, self._core.backlog.bytes_max, is_recall, until
         )
@@ -271,7 +283,7 @@ class ShipperActor(Actor):
             except (BackupError, QuorateError, AskError) as error:
                 self._fail(str(error))
             except Exception as error:
-                # Crashes would add up and end the server, which is worse than shipping nothing.
+                # Repeated crashes of this actor would end the server, which is worse than shipping nothing.
                 if not self._is_failing:
                     _log.exception("shipping has failed unexpectedly")
                 self._fail(f"this server cannot ship changes because of {type(error).__name__}; see its log")
@@ -285,6 +297,7 @@ class ShipperActor(Actor):
 
     def _fail(self, why: str) -> None:
         self._core.failed(self.context.boot_now(), why)
+        # The core reports an error only from the second failure in a row, so a single failure is not logged.
         if not self._is_failing and self._core.tail(self.context.boot_now()).why_not:
             self._is_failing = True
             _log.warning("cannot ship changes, so they are kept for the next attempt: %s", why)
@@ -312,6 +325,8 @@ class ShipperActor(Actor):
         stored: the segment that this server has just created, which it need not read.
         """
         async with self._patience():
+            # The bases show how far the log has come, and whether a gap is repaired. A base's `log_from` is the first
+            # segment after it. Right after its own put, this server needs neither.
             for backup in () if stored else await recent_backups(self._target):
                 number = max(number, backup.log_from - 1)
                 if backup.is_good and backup.is_of(self._core.server.cluster_id):
@@ -328,14 +343,18 @@ class ShipperActor(Actor):
             if found is None:
                 raise TargetError(f"{self._folder} lists {last.name}, but the file is missing")
             return await in_thread(lambda: [*map(LogEnd.of, segments_in(last.name, found.data))][-1])
-        except LostKeyError:
+        except LostKeyError:  # The segment is encrypted with a backup key that no server has any more.
             return LogEnd(last.last)
         except LogError as error:
             _log.warning("%s at %s", error, self._target)
             return LogEnd(last.last)
 
     async def _last_parts(self, number: int) -> list[Part]:
-        """The end of the log from a segment on. If that is many pages away, the ownership lease names a nearer one."""
+        """List the log's files from the segment `number` on.
+
+        If they fill more than a page, the listing skips ahead to the segment that the ownership lease names as shipped.
+        That hint is unchecked, so if nothing is there, all pages are listed after all.
+        """
         after = part_name(max(number - 1, 0))
         entries = await self._folder.entries(after, PAGE_NAMES)
         if len(entries) < PAGE_NAMES:
@@ -344,7 +363,10 @@ class ShipperActor(Actor):
         return parts_in(await self._folder.entries(nearer)) or parts_in(await self._folder.entries(after))
 
     async def _confirm(self, why: str) -> None:
-        """Make sure that this leader has a quorum and the ownership lease, and then have the core prepare a gap."""
+        """Make sure that this leader has a quorum and the ownership lease, and then have the core prepare a gap.
+
+        `catch_up` is a linearizable read, which succeeds only with a quorum.
+        """
         await self._copy.catch_up(final=False)
         permit: Permit = await self.context.ref("mark").ask(HoldLease(), timeout_s=LEASE_TIMEOUT_S)
         if permit.why_not:
@@ -373,15 +395,17 @@ class ShipperActor(Actor):
         began, weight = self.context.now(), 1 + size // SLOW_BYTES_PER_S
         limit_s = self._answer_s * weight
         try:
-            # In the end the target's own limits count: it may just be that slow.
+            # After several doublings the target may just be that slow, so only its own time limits apply.
             async with self._target.within(limit_s) if self._answer_s <= ANSWER_MAX_S else nullcontext():
                 yield
         except TargetError:
+            # More patience helps only if the request has taken long. A refused connection fails at once.
             self._is_slow = self.context.now() - began >= limit_s / 2
             if self._is_slow:
                 self._answer_s *= 2
             raise
         self._is_slow = False
+        # The next request gets four times as long as this one took for its size, so the patience shrinks again too.
         self._answer_s = max(ANSWER_S, round(4 * (self.context.now() - began) / weight))
 
 

@@ -11,20 +11,22 @@ step is then segment 18 with the frames after revision 900, whose upload it repo
 1. Every server keeps its frames until it knows that they are shipped, so the frames keep their timestamps across an
    outage or a change of leader. If the frames take too much room, the oldest are dropped, and are later rebuilt from
    the history, one segment at a time. Rebuilt frames are *undated*, so a restore to a time within them gives a warning.
-   The frames of a replay or of a lagging server are undated too, because a server knows only when it applied a change.
+   A server knows only when it applied a change. So its frames are undated too while it replays its log or lags behind.
 2. A writer creates the segment with the next number. If that number is taken, the writer reads the end of the log and
    continues from there. So a lost answer, a former leader and a successor need no special rules.
 3. Any server may continue its own cluster's log, because frames hold only committed changes. The leader does so without
    being asked. The only exception is a log that ends with a survivor's uncommitted entries (uncommitted.py).
-4. If the log cannot be continued, there is a *gap*, which only a new base repairs. To write a gap, a leader must have
-   confirmed its quorum and the ownership lease after reading the end of the log. Further segments are shipped
-   meanwhile, and they tell the next leader which base is still missing.
+4. If the log cannot be continued, there is a *gap*, which only a new *base*, or whole backup, repairs. A base's
+   `log_from` is the segment with which the log goes on after it. To write a gap, a leader must have confirmed its
+   quorum and the ownership lease after reading the end of the log. Further segments are shipped meanwhile, and they
+   tell the next leader which base is still missing.
 5. A server whose copy is in doubt ships nothing. If copies have differed, a gap follows, because the damage may already
    have been shipped.
-6. Merging segments frees their numbers. So after a long silence, a put counts only when a listing has shown where the
-   log ends.
-7. A follower may commit and ship before its leader. So when a leader has caught up with the end of the target's log, it
-   reads that end again.
+6. Once segments are merged into one file and deleted, their numbers are free again. A writer that has been silent for
+   long could then create such a number, far behind the log's end. So its put counts only after a listing has shown the
+   end.
+7. A follower may commit and ship a change before its leader has applied it. The log then seems to have changes that the
+   leader lacks. So when the leader has caught up with the log's end, it reads that end again and writes no gap.
 
 The *history* is the store's own record of its past changes. In a frame, a gap has the kind "break". Times named `now`
 are by the server's boot clock, whereas the `at` of a frame or a cut is a time of day.
@@ -52,9 +54,10 @@ SEGMENTS_PER_BACKLOG: Final = 16
 FRAME_BYTES: Final = 600
 """About what a frame takes in memory beside its changes."""
 GAP_APART_S: Final = 0.002
-"""So a time in whole milliseconds can name the state right before a gap."""
+"""A gap is dated at least this long after the frame before, so that a time in whole milliseconds lies between them."""
 LATE_S: Final = 3.0
-"""A frame is undated if its changes may be this much older than its time. A cut and a heartbeat take less."""
+"""A frame is undated if its changes may be this much older than its time. A healthy server needs less for one heartbeat
+from its leader and one cut."""
 SILENCE_S: Final = 30.0
 """If the log's end was last seen longer ago than this, it is read again after a put (rule 6)."""
 RETRY_MIN_S: Final = 0.25
@@ -89,7 +92,7 @@ class ConfirmOwnership:
 
 
 Step = FindLogEnd | ReadHistory | ConfirmOwnership | Segment
-"""A segment is to be created, for `stored` or `lost_race`."""
+"""What the actor does next. A `Segment` is to be uploaded, and `stored` or `lost_race` takes the outcome."""
 
 
 class LogEnd(NamedTuple):
@@ -134,7 +137,10 @@ class RecoveryPoint:
     has_more: bool = False
 
     def is_beyond(self, last_term: int, last_index: int) -> bool | None:
-        """Whether it has all that is committed in a Raft log with this last entry, and more; None if it may have."""
+        """Whether the target has more than a Raft log with this last entry; None if that cannot be told.
+
+        Entries are compared as in an election, by term and then by index. Without a term, only the indexes count.
+        """
         if (last_term, last_index) < (self.term or last_term, self.index):
             return True
         return None if self.has_more else False
@@ -199,7 +205,10 @@ class Backlog:
             self._pop()
 
     def following(self, revision: int) -> list[Frame]:
-        """The frames of one segment that leads on from a revision; none if there is a gap."""
+        """The oldest frames, as many as fit into one segment but at least one, if they lead on from this revision.
+
+        The result is empty if the backlog is empty, begins with a gap, or begins after that revision.
+        """
         frames, size = [], 0
         for frame, _, frame_size in self._waiting:
             if frame.kind == "break" or frame.after > revision or (size and size + frame_size > self.segment_bytes):
@@ -214,6 +223,7 @@ class Backlog:
 
 
 def _gap(first: Frame, after: int, revision: int, at: float = inf) -> Frame:
+    """A gap between two revisions, dated like `first`, the oldest frame that it replaces, but no later than `at`."""
     return Frame(min(at, first.at), after, revision, kind="break", is_undated=first.is_undated, since=first.since)
 
 
@@ -222,6 +232,9 @@ class Shipping:
 
     Three revisions describe its progress. The frames are cut up to `revision`, they are due up to `_wanted`, and they
     are in the log up to `_shipped`.
+
+    Two fields say which step comes next. While `_end` is None, the log's end has to be read. While `_sending` is set,
+    that segment has to be put. Otherwise `_next` works out a new segment, and nothing happens if no change is due.
     """
 
     def __init__(self, every_s: float, backlog_bytes: int) -> None:
@@ -236,9 +249,9 @@ class Shipping:
         """When a failed step may be tried again; inf if none has failed."""
         self._led_from: float = 0
         """The store's revision when this leadership began; inf once the leader has found that it can continue the log.
-        A log that is beyond this revision has changes that the cluster lacks. The present revision would not show that,
-        because disks that were put back to an earlier state may have passed the log's revision since, by other
-        changes."""
+        A log that is beyond this revision has changes that the cluster lacks. For example, the disks are put back to
+        revision 500 while the log is at 900. Other writes may then take the store past 900 before the log's end is
+        read, so the present revision would not show the difference."""
         self._end: LogEnd | None = None
         """None while it has to be read."""
         self._end_seen_at = -inf
@@ -256,14 +269,14 @@ class Shipping:
         """The segment that is being uploaded. A retry sends it unchanged, because on a target that ignores the
         conditions of a put, a late copy could otherwise replace a longer segment."""
         self._gap: LogEnd | None = None
-        """Where the log ends with the gap that was last prepared."""
+        """The log's end once the gap that was last prepared is stored. `found` recognizes the gap by this."""
         self._forced_gap = ""
         """Why the log must get a gap although it could be continued, or ""."""
         self._error = ""
         self._pause_s = RETRY_MIN_S
         """The pause after the next failure. It doubles with each failure in a row."""
         self._base = self._awaited_base = 0
-        """The `log_from` of the latest good backup, and the least that would repair the last gap."""
+        """The `log_from` of the latest good base, and the least `log_from` that would repair the last gap."""
         self._broken_at = inf
         """Since when changes have been unshipped because of the gap that awaits its base."""
         self._before_gap = 0.0
@@ -288,18 +301,22 @@ class Shipping:
         for frame in self._dated(before, cut):
             self.backlog.add(frame, now)
             self.revision = frame.revision
-        if cut.doubt and self.revision is not None:  # rule 5
+        if cut.doubt and self.revision is not None:  # Rule 5: the frames may be wrong, so a gap takes their place.
             self._replace_backlog(now, self.backlog.gap(cut.at, 0, self.revision))
             self._sending = self._recalled = None
         self.backlog.drop(self._shipped)
         if now >= self._due_at or any(frame.kind == "break" for frame in cut.frames):
-            # Cuts do not come exactly on time, and one that is a little early must not wait for the next.
+            # Cuts do not come exactly on time, and one that is a little early must not wait for the next. So the next
+            # changes are due half a cut's interval early. A gap is always due at once, because it needs a new base.
             self._wanted, self._due_at = cut.revision, now + self._every_s - min(self._every_s, 1.0) / 2
 
     def _dated(self, before: ChangeBatch, cut: ChangeBatch) -> list[Frame]:
         """The frames of a cut, marked if their changes may be older than they seem (rule 1)."""
+        # The new frames hold what was committed after `since`. If that is long ago, their own time says too little.
         since = self._complete_at
-        # Right after a pause or a partition, heartbeats that were held up make a server look up to date.
+        # `lag_s` is how long ago the server last had all that was committed. Right after a pause or a partition,
+        # heartbeats that were held up make that look short. So it is trusted only if the previous cut was recent and up
+        # to date too.
         is_steady = cut.at - before.at + before.lag_s <= LATE_S
         if cut.serves and (is_steady or not since):
             self._complete_at = max(0.0, cut.at - cut.lag_s)
@@ -308,7 +325,7 @@ class Shipping:
         return cut.frames
 
     def _has_caught_up(self, before: ChangeBatch) -> bool:
-        """Whether the last cut has reached what another server has shipped in this term (rule 7)."""
+        """Whether this cut has just reached what another server has shipped in this term (rule 7)."""
         end, server = self._end, self.server
         if end is None or self._sending is not None or (end.cluster_id, end.term) != (server.cluster_id, server.term):
             return False
@@ -317,7 +334,7 @@ class Shipping:
     def hurry(self) -> None:
         """Ship all that is cut, without a pause and even as a follower, until that is done or fails."""
         self._wanted, self._is_asked, self.retry_at = self.server.revision, True, inf
-        if not self.server.leads:
+        if not self.server.leads:  # The leader has probably shipped more since this follower last read the log's end.
             self._end = self._sending = None
 
     def force_gap(self, why: str) -> None:
@@ -329,8 +346,9 @@ class Shipping:
         self._base = max(self._base, log_from)
 
     def heard(self, now: float, leader: ShippingStatus) -> None:
-        """Take the leader's word for what is shipped."""
+        """As a follower, take the leader's word for what is shipped, and drop those frames."""
         if leader.number and not self.server.leads:
+            # If a gap is open, this server's status should show it to be as old as the leader says.
             self._note_shipped(now - leader.unshipped_s, leader.number, leader.revision, leader.awaits_base)
 
     # --- steps and their outcomes ---
@@ -371,7 +389,8 @@ class Shipping:
             if self._recalled is None:
                 return ReadHistory(end.revision, self.backlog.resumes_at(end.revision))
             why = "the store was restored, or there were too many unshipped changes to keep"
-        # A sealed cluster may have released the ownership lease. Its final backup needs no gap.
+        # Only a leader writes a gap. A sealed one does not, because that would take back a lease that it may have
+        # released, and its final backup has all changes anyway.
         return ConfirmOwnership(why) if server.leads and not server.is_sealed else None
 
     def _why_not_continued(self, end: LogEnd) -> str:
@@ -382,13 +401,18 @@ class Shipping:
         if server.leads and (end.term > server.term or end.revision > min(self._led_from, server.revision)):
             return "it has changes that this cluster does not have"
         tail = end.uncommitted
-        # A survivor's uncommitted writes are this cluster's only if its last write came from the same leader.
+        # The log ends with writes after the revision `tail.after` that a server without a quorum had only stored. If
+        # this server has writes beyond that revision too, they are the same only if they came from the same leader.
         if tail and server.revision > tail.after and server.last_write.term != tail.term:
             return "it ends with changes that this cluster may not have committed"
         return self._forced_gap if server.leads else ""
 
     def found(self, now: float, end: LogEnd) -> None:
-        """Take the log's end. now: when the request began. A cut must lie between its answer and this call."""
+        """Take the log's end. now: when the request for it began.
+
+        The actor must cut between the target's answer and this call. Otherwise the log could have changes that this
+        server has applied since its last cut, and would seem to be ahead of this server.
+        """
         if end == self._gap:
             # The prepared gap is in the log, even if the answer to its put was lost. So the reasons for it are settled.
             self._forced_gap, self._led_from, self._gap = "", inf, None
@@ -400,14 +424,16 @@ class Shipping:
             self._note_shipped(now, end.number, end.revision, end.awaits_base)
 
     def recalled(self, cut: ChangeBatch) -> None:
-        """Take what the history has for a gap in the backlog."""
-        # A restore stops at the first frame that is too late. Dated now, this one would hide the backlog's times.
+        """Take the frame that the history has after the log's end. If it has none, a gap is due."""
+        # The frame comes dated with the present time. But a restore to a past time stops at the first frame that is too
+        # late, and so would never reach the backlog's frames behind this one. So it is dated no later than they are.
         self._recalled = [
             replace(frame, at=min(frame.at, self.backlog.reached_at(frame.revision)), is_undated=True)
             for frame in cut.frames
             if frame.kind == "changes" and not cut.doubt
         ]
         if self._recalled:
+            # The frame may reach beyond the last cut, and the log must not then seem to be ahead of this server.
             self.server = replace(self.server, revision=cut.revision)
 
     def confirmed(self) -> bool:
@@ -417,9 +443,11 @@ class Shipping:
         """
         end, server = self._end, self.server
         if end is not None and not server.doubt:
-            # After a recovery the gap hides what the survivor had not shipped, of any age.
+            # If the log is empty or another cluster's, the gap leads from revision 0. Unless the log is empty, the gap
+            # is undated, because after a recovery it stands for all that the survivor had not shipped, of any age.
             frame = Frame(server.at, 0, server.revision, kind="break", is_undated=end.number > 0)
             if end.cluster_id == server.cluster_id:
+                # In this cluster's own log, the gap is dated like the oldest frame that is missing.
                 frame = self.backlog.gap(server.at, max(end.revision, 0), server.revision)
                 frame, self._before_gap = replace(frame, at=max(frame.at, end.at + GAP_APART_S)), end.at
             index = server.applied_index if server.is_in_term else 0
@@ -429,7 +457,7 @@ class Shipping:
         return self._sending is not None
 
     def stored(self, now: float, segment: Segment) -> None:
-        """Note that a segment was created."""
+        """Note that a segment was created. It is the log's end, unless rule 6 applies or `_sending` was reset."""
         self._error, self._pause_s = "", RETRY_MIN_S
         if segment is self._sending and now - self._end_seen_at < SILENCE_S:
             self.found(now, LogEnd.of(segment))
@@ -454,19 +482,21 @@ class Shipping:
             if point.revision <= server.revision:
                 return False
             if server.applied_index == last_index:
+                # The target has a later revision, and this server has no unapplied entry that could lead there.
                 return True
         # The changes may be among the entries that this server has not applied.
         return point.is_beyond(last_term, last_index)
 
     def has_shipped(self, revision: int) -> bool:
-        """Whether the log has got to a revision."""
+        """Whether the log has got to a revision. It never has for a leader that must still write a forced gap."""
         return self._shipped >= revision and not (self._forced_gap and self.server.leads)
 
     def tail(self, now: float, revision: int | None = None) -> ShippingStatus:
         """How shipping stands: in general, or for the changes up to a revision."""
         if not self.server.serves:
             return ShippingStatus(self.server.ships, "" if revision is None else "this server has no state to ship yet")
-        # The error is shown only from the second failure in a row, unless somebody waits for this revision.
+        # The error is shown only from the second failure in a row, when `_pause_s` has doubled twice. But a caller that
+        # waits for a revision gets it at once.
         error = self._error if revision is not None or self._pause_s > 2 * RETRY_MIN_S else ""
         why_not = f"this server's copy is in doubt: {self.server.doubt}" if self.server.doubt else error
         needs_base = bool(self._awaits_base)
@@ -496,6 +526,9 @@ class Shipping:
         return min(self.backlog.since, self._broken_at if self._awaits_base else inf)
 
     def _note_shipped(self, now: float, number: int, revision: int, awaits_base: int) -> None:
+        """Take the log's last segment and revision, and drop the frames that it has."""
+        # This comes before the frames are dropped, because those behind a gap cannot be restored until its base is
+        # stored.
         self._broken_at = min(now, self._unshipped_since)
         self._number, self._shipped, self._awaited_base = number, revision, awaits_base
         self.backlog.drop(revision)

@@ -1,7 +1,8 @@
-"""Writes a frozen view of this server's state (actors/raft/apply/backups.py) into a backup file, one page at a time.
+"""Writes this server's state into a temporary backup file, the *spool*, from which it is then uploaded.
 
-The file has no name, so a crash leaves nothing behind. It is in the data directory, because /tmp may be kept in memory.
-A thread encodes and writes each page.
+Raft freezes a *view* of the state and hands it out one page at a time, so clients can go on writing. A thread encodes
+and writes each page. The file has no name, so a crash leaves nothing behind. It is in the data directory, because /tmp
+may be kept in memory.
 
 `LocalReplica` is how the backups' actors reach the state: it waits until the state is up to date, and reads it from
 Raft. A `SpooledBackup` is the resulting file. Its digest shows whether an existing backup has the same content. The
@@ -44,12 +45,16 @@ from transport.version import __version__
 
 ASK_TIMEOUT_S: Final = 10.0
 RESERVE_BYTES: Final = 128 << 20
-"""Left free for Raft's log, or a twentieth of a small disk."""
+"""Spooling fails rather than take this last free space from Raft's log. A small disk keeps a twentieth instead."""
 
 
 @frozen
 class StatePosition:
-    """How far the state has come. It has not changed while this stays the same. doubt: as in `Head`."""
+    """How far the state has come. It has not changed while this stays the same.
+
+    revision: the store's revision or, for a program's own state machine, an index of Raft's log.
+    doubt: why this server's copy may be wrong, for example because it differs from other copies; "" if it is trusted.
+    """
 
     revision: int
     doubt: str
@@ -66,7 +71,7 @@ class SpooledBackup:
 
     @property
     def digest(self) -> str:
-        """A hash of the content without locks, which come and go in a store in which nothing else happens."""
+        """A hash of the content without the locks, which would otherwise cause backups of a store that is idle."""
         return self._hash.hexdigest()[:DIGEST_CHARS]
 
     def add(self, page: BackupPage | StatePage) -> None:
@@ -79,7 +84,8 @@ class SpooledBackup:
             self._hash.update(b"".join(map(encode, page.chunks)))
         else:
             self._writer.add(page.pairs, page.ttls_ms, page.heads)
-            # `ttls_ms` has the keys that have a lease. Locks are written to the file, but left out of the digest.
+            # Each row is ((key, value), head), where the head has the key's revisions and lease. `ttls_ms` has the keys
+            # that have a lease, and only those can be locks. Locks are written to the file, but left out of the digest.
             rows = zip(page.pairs, page.heads, strict=True)
             kept = (row for row in rows if not (row[0][0] in page.ttls_ms and _is_lock(row[0][0], row[1])))
             self._hash.update(b"".join(map(encode, kept)))
@@ -95,9 +101,10 @@ class SpooledBackup:
 
 
 def _is_lock(key: str, head: bytes) -> bool:
-    """Whether a key that has a lease is a lock. head: the key's record, which names that lease."""
+    """Whether a key that has a lease is a lock, which shows in a name that ends with the lease's id."""
     fields = key_value(key_bytes(key), head)
-    return not fields.lease or is_lock(fields.key, fields.lease)  # a view does not name a lease that has ended
+    # The head does not name a lease that has ended. Such a key is about to be deleted, and counts as a lock.
+    return not fields.lease or is_lock(fields.key, fields.lease)
 
 
 class LocalReplica:
@@ -109,23 +116,27 @@ class LocalReplica:
         self._requests = EmbeddedClient(lambda: context.ref("gateway"))
 
     async def is_held_back(self) -> bool:
-        """Whether the cluster is being restored, or is sealed: a scheduled backup would hide the one that counts."""
+        """Whether scheduled backups must wait, because the cluster is being restored or is sealed against writes.
+
+        A new backup would then take the place of the latest one: the one that is being restored, or the final one.
+        """
         status = await self._status()
         return status.restoring or status.sealed
 
     async def is_in_doubt(self) -> bool:
-        """Whether it may be damaged."""
+        """Whether this copy may be wrong, for example because it differs from the other servers' copies."""
         return bool((await self._status()).doubt)
 
     async def catch_up(self, *, final: bool) -> StatePosition:
         """Wait until the copy has every write that was acknowledged before this call.
 
-        That takes a quorum, or for a final backup the applied seal: no write stands behind it.
+        That normally takes a linearizable read, and so a quorum. A final backup only waits until the seal is applied,
+        because the log has no write after the seal.
         """
         if final:
             await self._await_seal()
-        # The read brings the index that this server has to reach, and the store's revision. A sealed leader confirms no
-        # reads, so for a final backup it is a stale read.
+        # The read brings the index that this server has to reach, and the smallest possible query adds the store's
+        # revision. A sealed leader confirms no reads, so for a final backup it is a stale read.
         queries = [list_keys(limit=1)] if self._identity.app == STORE else []
         answers, index, _ = await self._requests.send(READ, [queries, STALE if final else LINEARIZABLE], ASK_TIMEOUT_S)
         deadline = time.monotonic() + ASK_TIMEOUT_S
@@ -138,11 +149,15 @@ class LocalReplica:
 
     @asynccontextmanager
     async def spooled(self, position: StatePosition, *, final: bool) -> AsyncIterator[SpooledBackup]:
-        """A backup of the copy as it is now. A subclass of the store is saved whole, as any program's own state."""
+        """Spool the copy as it is now, which may be later than `position`. The file is gone after the block.
+
+        Only the plain key-value store is saved as keys. Even a subclass of it counts as a program's own state machine.
+        """
         # Raft freezes the state at the first request with this id, and serves all further pages from that view.
         view = secrets.randbits(63)
         page = await self._page(view, "")
         if isinstance(page, StatePage):
+            # A head with an app marks a program's own state, and its revision is an index of Raft's log.
             revision, app, time_ms = page.index, self._identity.app, page.time_ms
         else:
             revision, app, time_ms = page.revision, "", 0
@@ -154,6 +169,7 @@ class LocalReplica:
             while page.next:
                 page = await self._page(view, page.next)
                 await in_thread(partial(spool.add, page))
+            # The head was written without the flag of doubt, so the file would pass for a good backup.
             if not head.doubt and (await self._status()).doubt:
                 raise BackupError("this server's copy of the store came into doubt while it was being read")
             yield spool
@@ -170,6 +186,7 @@ class LocalReplica:
             ) from None
 
     async def _await_seal(self) -> None:
+        """Wait until the configuration with the seal is applied. Raises unless this server leads under that seal."""
         while (status := await self._status()).sealed and status.established:
             if status.applied_index >= status.configuration_index:
                 return

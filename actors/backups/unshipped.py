@@ -1,10 +1,18 @@
 """Tracks how much of its data a server without a quorum has shipped to the backup target. This is a pure core.
 
-Every such server ships the entries that it has applied. Entries that it has only stored may never have been committed,
-so they wait until the server steps aside (uncommitted.py). Until the target has all applied entries, the server writes
-heartbeats into the ownership lease, which hold founders back. The result is a `RecoveryOutlook`, on which
---auto-recover bases its decision (auto_recovery.py). The servers of a replaced cluster get a `RecoveryOutlook` too,
-even if they have a quorum.
+Such a server is a *survivor*. Empty servers, the *founders*, may restore the target's data into a new cluster, the
+*successor*, once the target's *ownership lease* has expired. Any write that only the survivor has would then be lost.
+So after it has lost its quorum, a survivor goes through these steps:
+
+1. It keeps reading the lease, to learn whether it may still write to the target (`observed`).
+2. It ships the entries that it has applied (`must_ship`, `shipped`). Entries that it has only stored may never have
+   been committed, so they wait until the server gives up its data (uncommitted.py).
+3. It writes heartbeats into the lease, which hold founders back. With --auto-recover, it stops doing so once the target
+   has all that it has applied (`is_dispensable`).
+4. With --auto-recover, it also tries whether the target can be restored (`tried`), and `outlook` sums up whether it
+   could give up its data. auto_recovery.py decides on that basis.
+
+The servers of a cluster that has a successor get an outlook too, even if they have a quorum.
 """
 
 from __future__ import annotations
@@ -25,9 +33,11 @@ if TYPE_CHECKING:
 FRESH_S: Final = 5.0
 """An older read of the ownership lease proves nothing: the process may have been frozen since."""
 ELECTION_S: Final = 1.5
-"""A server first leaves shipping to a new leader.  After a restart only the others know the times of its writes."""
+"""A survivor waits so long before it ships, because a leader may yet be elected and do so. That is better, because a
+server that has restarted no longer knows the times of its writes, whereas the other servers may."""
 FIRST_TRY_S: Final = 5.0
-"""For so long no heartbeat is needed, unless shipping fails.  Else each restart would begin the expiry anew."""
+"""With --auto-recover, a survivor gets so long to ship before it writes heartbeats, unless shipping fails. A heartbeat
+restarts the lease's expiry, so a survivor that keeps restarting would otherwise hold the founders back for ever."""
 RETRY_S: Final = 2.0
 RETRIAL_S: Final = 60.0
 """The pause after a trial restore has shown a flaw.  Each trial downloads the whole store."""
@@ -36,7 +46,10 @@ NOT_SHIPPED: Final = "the latest writes have not been shipped yet"
 
 
 class UnshippedWrites:
-    """How far a server has brought its data to the target since it has lost its quorum.  Times are by `boot_now`."""
+    """How far a server has brought its data to the target since it has lost its quorum.
+
+    Times are by the boot clock, which goes on while the machine sleeps.
+    """
 
     def __init__(self) -> None:
         self._has_answer = False
@@ -52,7 +65,7 @@ class UnshippedWrites:
         self._is_free = self._is_released = False
         """Whether the ownership lease has expired or was released, and whether it was released."""
         self._restored: int | None = None
-        """The revision of this cluster from which a successor has gone on."""
+        """The revision of this cluster from which a successor has gone on; None without a successor."""
         self._uncommitted: Uncommitted | None = None
         """The writes beyond that revision which the successor has restored, although they may not have been
         committed."""
@@ -64,7 +77,7 @@ class UnshippedWrites:
         """Why the last trial restore has failed, and when it is repeated."""
 
     def observed(self, me: Claimant, found: OwnershipLease | None, now: float, *, is_free: bool) -> None:
-        """Take a read of the ownership lease."""
+        """Take a read of the lease that began at `now`. me: this cluster. found: the lease, if there is one."""
         self._began_at = min(self._began_at, now)
         self._observed_at, self._is_free, self._is_released = now, is_free, bool(found and found.released)
         self._has_answer, self._may_ship = True, False
@@ -76,8 +89,11 @@ class UnshippedWrites:
         elif not _honours_conditions(found):
             self._why_unfit = "the backup target is not known to honour the conditions of a put"
         elif found.cluster_id == me.cluster_id or recovers_owner(me, found):
+            # The target is this cluster's, or stands for data that this cluster has: `recover` has made this cluster
+            # from the owner, or founders are only now restoring this cluster's data.
             self._may_ship = not me.is_empty
         elif are_apart(me, found) or found.previous_owners.get(me.cluster_id) is None:
+            # The owner is of another deployment, or has not restored this cluster's data.
             self._why_unfit = "the backup target belongs to another cluster"
         else:  # A successor owns the target.
             self._restored = found.previous_owners[me.cluster_id]
@@ -93,8 +109,10 @@ class UnshippedWrites:
         return is_due and not raft.quorum and self._may_ship and self._is_fresh(now)
 
     def shipped(self, raft: RaftStatus, tail: ShippingStatus, now: float) -> None:
-        """Take the shipper's answer.  raft: from before the question."""
-        # A final backup stands in for a log with a gap.  A server that has not served has applied no client's write.
+        """Take the shipper's answer.  raft: the status from before the question, since more may be applied by now."""
+        # A failure does not matter in two cases. If the log has a gap but the lease is released, the final backup has
+        # every write. And if the founders' restore is not applied here (`serves`), this server has applied no client's
+        # write.
         is_moot = (tail.needs_base and self._is_released) or not raft.serves
         if (tail.ships and not tail.why_not) or is_moot:
             self._shipped_index, self._ship_error = raft.applied_index, ""
@@ -138,7 +156,13 @@ class UnshippedWrites:
         return is_first_try or is_reloading or not self._why_needed(raft)
 
     def outlook(self, raft: RaftStatus, write: LastWrite | None, now: float, silent_s: float = 0.0) -> RecoveryOutlook:
-        """Whether the target can stand in for this server.  write: the store's last, or None if that is unknown."""
+        """Whether the target can stand in for this server's data.
+
+        write: the store's last write, or None if that is unknown at the moment, in which case the server has to wait.
+        silent_s: how long the lease has been unchanged, which is only passed on.
+
+        `is_blocked` marks a reason that may need an operator. The others pass by themselves.
+        """
         why = self._why_needed(raft)
         if not why and not self._is_fresh(now):
             why = NOT_ASKED
@@ -160,7 +184,8 @@ class UnshippedWrites:
     def _is_shipped(self, raft: RaftStatus) -> bool:
         """Whether all committed entries are applied and shipped.
 
-        Once a successor exists, nothing more can be shipped.
+        Once a successor exists, nothing more can be shipped, so it is enough that they are applied. `_successor_lacks`
+        then tells whether the successor has them.
         """
         is_loaded = raft.applied_index >= raft.commit_index
         return is_loaded and (raft.applied_index <= self._shipped_index or self._restored is not None)
@@ -173,7 +198,10 @@ class UnshippedWrites:
 
 
 def _honours_conditions(lease: OwnershipLease) -> bool:
-    """Whether the target refuses to create a file twice. If not, a follower could overwrite its leader's segment."""
+    """Whether the owner has seen the target refuse a put whose condition did not hold.
+
+    At any other target, a follower could overwrite its leader's segment.
+    """
     return lease.fences
 
 

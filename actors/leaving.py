@@ -1,10 +1,16 @@
-"""Leaving a cluster for good.
+"""Takes this server out of its cluster for good.
 
-1. A leader transfers leadership, since it cannot remove itself.
-2. Gossip announces that this server is leaving.  So the leader's reconciler removes it from the Raft configuration.
-3. Once it is removed, gossip says that it has left, and waits for acknowledgements.
+A server cannot remove itself from the Raft configuration.  It announces its wish, and watches until the leader has
+removed it:
 
-If a step fails, the server stays a member, and gossip says so.
+1. If this server leads, it transfers leadership.
+2. Gossip announces that this server is "leaving".  The leader's reconciler hears that, and removes the server.
+3. Once the removal is committed, gossip announces that the server has "left", and waits for acknowledgements.
+
+If step 1 or 2 does not succeed in time, the server stays a member, and gossip takes back what it has announced.  A
+server that is alone in the configuration takes only step 3.
+
+`Leaving` is not an actor.  It runs in the node, and asks the actors under the name "node".
 """
 
 import asyncio
@@ -44,24 +50,27 @@ class Leaving:
         self._system = system
         self._identity = identity
         self.is_removed = False
-        """Whether a leader has taken this server out of the configuration."""
+        """Whether a leader has taken this server out of the configuration.  A stop that runs out of time in step 3
+        learns from this that the server has left all the same."""
 
     async def leave(self) -> dict[str, Any]:
         """Leave Raft, then gossip; returns who has acknowledged it.  Raises LeaveError when the server stays."""
         status = await self._raft_status()
         if any(peer.id != self._identity.id for peer in status.peers):
+            # This is step 1: each call asks for a transfer again, until this server no longer leads.
             if not await self._until(self._status_unless_leader):
                 raise LeaveError(
                     f"cannot leave, because {self._identity.name} is the leader and no other voter could take over "
                     f"within {STEP_TIMEOUT_S:g} s; see `raft peers`"
                 )
-            # The announcement waits for every member's acknowledgement. A member that has just died sends none, and a
-            # leader that is stopping too would be gone by then. So the next step begins after a short wait.
+            # Gossip answers only when all members have acknowledged, or after its timeout if one has just died. By that
+            # time, a leader that is stopping too could be gone, and nobody could confirm the removal. So the
+            # announcement runs as a task, for which this waits only briefly.
             announcing = asyncio.create_task(self._announce(), name="announce the leave")
             await asyncio.wait([announcing], timeout=ANNOUNCE_S)
             self.is_removed = await self._until(self._is_out_of_raft)
             if not self.is_removed:
-                # First, since the leader's reconciler forgets its reason once this server stays.
+                # The reason is fetched first, because the leader's reconciler forgets it once this server stays.
                 why = await self._why_still_in()
                 await self._ask("gossip", LeaveRequest("stay"))
                 raise LeaveError(f"cannot leave: {why}")
@@ -88,12 +97,17 @@ class Leaving:
 
         Raft does not tell a server that it was removed, so the leader is asked for its view.
         """
+        # This server may have been elected again since step 1, and then has to transfer leadership once more.
         status = await self._status_unless_leader()
         if status is None:
             return False
-        if status.leader_address and ((view := await self._view_at(status.leader_address)) is None or view.is_leader):
-            return self._has_removed_us(view)
-        # A removed server does not hear of the next leader: all are asked if the one that removed it has handed over.
+        if status.leader_address:
+            view = await self._view_at(status.leader_address)
+            # If the known leader is silent, the result is False, and `_until` tries again.
+            if view is None or view.is_leader:
+                return self._has_removed_us(view)
+        # No leader is known, or the known one no longer leads. A removed server does not hear of the next leader, so
+        # all other servers are asked.
         others = [peer.address for peer in status.peers if peer.id != self._identity.id]
         for answer in asyncio.as_completed([asyncio.create_task(self._view_at(other)) for other in others]):
             if self._has_removed_us(await answer):
@@ -113,6 +127,7 @@ class Leaving:
 
     def _has_removed_us(self, view: RaftView | None) -> bool:
         """Whether this is the view of a leader whose committed configuration is without this server."""
+        # A configuration is in force as soon as it is appended, and may yet be lost. A settled one is committed.
         if view is None or not (view.is_leader and view.is_settled):
             return False
         return all(server.id != self._identity.id for server in view.servers)
@@ -130,6 +145,7 @@ class Leaving:
             )
         except AskError as error:
             return f"no leader removed {out}, and the reason is unknown ({error}); see `health`"
+        # The reconciler answers with its reason for each server's present role, by id.
         reason = decided.value.get(self._identity.id, "")
         return f"the leader at {address} did not remove {out}{f' ({reason})' if reason else ''}; see `raft peers`"
 

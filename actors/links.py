@@ -1,7 +1,9 @@
 """The links actor: it owns the sockets to other servers and clients, so that its supervisor can restart them.
 
-Frames do not pass its mailbox, which would double the cost of a message: they go from a ref straight to the links, and
-from the links straight to the receiver's mailbox (actors/runtime/system.py).
+The *links* are those sockets (transport/links/), and a *frame* is an encoded message. Frames do not pass through this
+actor's mailbox, because that would double the cost of a message. Once the links are attached to the actor system
+(actors/runtime/system.py), a sender hands its frames straight to them. `_on_frames` puts those that arrive straight
+into the receiver's mailbox. This actor's own mailbox gets only orders about the links, such as to use new keys.
 
 The actor passes on what the links notice. A broken link is told to Raft, and a link that cannot be made is told to
 gossip. If a server's process is known to have ended, both are told, and the open asks to that server fail.
@@ -29,9 +31,11 @@ LINGER_MS = 200
 """How long the last frames may still leave when the links close, such as an acknowledgement or gossip's "left"."""
 
 WAN_LIMITS = LinkLimits(hold_s=3.0, handshake_ms=15_000)
-"""A handshake takes six round trips.  The usual limits cut it off when one takes more than half a second."""
+"""Between distant servers, frames wait longer for a new link, and its handshake may take longer. A handshake takes
+several round trips, and the usual limit would cut it off on a slow route."""
 LOCAL_LIMITS = LinkLimits(reconnect_max_ms=250)
-"""Founders on one machine listen only for a second, and a member's call has to get through within it."""
+"""Before empty servers found a cluster, they wait to see whether a member of an existing one calls them. With the
+local timing they wait only for a second, so that member has to retry its connection more often than that."""
 _LIMITS = {"lan": LinkLimits(), "wan": WAN_LIMITS, "local": LOCAL_LIMITS}
 
 
@@ -48,11 +52,14 @@ class LinksActor(Actor):
         self._raft = context.ref("raft")
         self._keyring = keyring
         limits = _LIMITS[config.timing_profile]
+        # A guarded port has no key, and lets in only the server's own system user and root.
         is_guarded = port_access(config) is PortAccess.OWN_USER
         self.links = Links(
             system.zmq_context,
             LinkConfig(config.bind, config.advertised, identity.id, identity.boot, keyring.ring, limits, is_guarded),
-            cluster_id=partial(getattr, identity, "cluster_id"),  # asked twice a frame
+            # This is a function because the id changes when the server joins a cluster. It is called twice for each
+            # frame, and a partial is cheaper than a lambda.
+            cluster_id=partial(getattr, identity, "cluster_id"),
             on_frames=self._on_frames,
             on_dead=self._on_dead,
             on_no_link=lambda address, reason: self._gossip.tell(NoLink(address, reason)),
@@ -65,6 +72,7 @@ class LinksActor(Actor):
         self.links.open(asyncio.get_running_loop())
         self._identity.address = self.links.advertised_address
         self._system.attach_links(self.links)
+        # `ring` is the keys on the disk, and `applied` tells the other actors which keys the sockets use.
         self._keyring.applied = self._keyring.ring
 
     @handles(UseRing)
@@ -81,6 +89,7 @@ class LinksActor(Actor):
 
     @handles(LookElsewhere)
     def _on_look_elsewhere(self, msg: LookElsewhere, sender: Sender) -> None:
+        """Nobody at this address lets this server join. If the address is a host name, try another of its addresses."""
         self.links.look_elsewhere(msg.address)
 
     async def on_stop(self) -> None:
@@ -91,7 +100,8 @@ class LinksActor(Actor):
     def _on_frames(self, arrived: list[Arrival]) -> None:
         """Put the frames that have arrived into their mailboxes, and then give the receivers their turns at once.
 
-        A frame with a routing id comes from a client. Setting `is_awake` tells the scheduler that `run` will follow.
+        A frame with a routing id comes from a client, which is told if the mailbox refuses it. Setting `is_awake` keeps
+        the scheduler from planning a later run through the event loop, because `run` follows here.
         """
         scheduler, deliver = self._system.scheduler, self._system.deliver
         scheduler.is_awake = True
@@ -112,6 +122,7 @@ class LinksActor(Actor):
         self.links.reply(routing_id, OutgoingMessage("", RESPONSE, encode_body(response)))
 
     def _on_dead(self, address: str, reason: str) -> None:
+        """The server at this address has ended, as a refused connection shows. So nobody has to wait for a timeout."""
         self._system.peer_died(address, reason)
         self._raft.tell(PeerGone(address))
         self._gossip.tell(SuspectDead(address, reason))

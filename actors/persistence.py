@@ -8,7 +8,10 @@ There are some exceptions. The Raft actor writes the file `applying` itself, bec
 never synced (actors/raft/apply/own_machine.py). The backups' actors write the hint `watched`, and temporary files. And
 the node opens the directory before the actors start, and changes it for a recovery, but only while they are stopped.
 
-A *job* is a generator. Each function that it yields runs in the disk's thread, and the job goes on once that returns.
+Most handlers only queue a *job*, which is a generator that runs on the event loop. Each function that it yields runs in
+the disk's thread, and the job goes on once that returns. If the function raises, so does the `yield`. An exception that
+leaves a job crashes the actor, and `StartAnew` is the exception that asks for a restart on purpose. An *incarnation* is
+one run of an actor, from its start to its end.
 
 The actor follows these rules:
 
@@ -21,8 +24,8 @@ The actor follows these rules:
    the refused write is sent again, because a later write would otherwise leave a gap. The files remain usable.
 4. If a sync fails with an I/O error, nobody knows what is on the disk. Syncing again does not help, because the second
    sync may succeed without the pages that the kernel has dropped. So the actor closes the files and crashes. Its next
-   incarnation (the restarted actor) reads what is really on the disk. The actors that depend on it are restarted too,
-   so that they never report something that exists only in memory.
+   incarnation reads what is really on the disk. The actors that depend on it are restarted too, so that they never
+   report something that exists only in memory.
 5. If that sync failed because the disk is full, a restart would only fail again. So the actor refuses all writes until
    there is free space, and is restarted then. Syncs can fail in this way on btrfs, NFS and thin volumes.
 6. Only the incarnation of the Raft actor that most recently loaded its state may write. Writes from earlier
@@ -37,7 +40,11 @@ The actor follows these rules:
     and any refused write to serf.db, every second. Until they succeed, the Raft actor reports the failure.
 
 Raft numbers its writes by `sequence` within each of its incarnations. To *fold* a file's log is to make SQLite's
-checkpoint. To *shrink* a file is to give its free pages back to the disk, which the actor does in small steps.
+checkpoint, which copies its write-ahead log into the database. That log is not Raft's. To *shrink* a file is to give
+its free pages back to the disk, which the actor does in small steps.
+
+The disk's errors are all `StorageError`s. A `WriteError` means that nothing of the write was kept (rule 3), and
+`FullAtSync` is the case of rule 5. Any other one falls under rule 4 or 7.
 """
 
 from __future__ import annotations
@@ -113,6 +120,7 @@ class CommitStats:
     def report(self) -> dict[str, Any]:
         """Plain data. Each count is that of all commits within its limit."""
         totals = list(accumulate(self._counts))
+        # The last total has no limit, and is the count of all commits.
         buckets = [list(pair) for pair in zip(LIMITS_S, totals, strict=False)]
         return {"buckets": buckets, "count": totals[-1], "sum_s": self.sum_s}
 
@@ -120,18 +128,20 @@ class CommitStats:
 # --- the actor --------------------------------------------------------------------------------------------------------
 
 LARGE_WRITE_BYTES = 1 << 20
-"""SQLite writes parts of a larger transaction before its commit, and may sync then."""
+"""SQLite writes parts of a larger transaction before its commit, and may sync then. So if such a write goes to the
+thread, its statements run there too."""
 STUCK_S = 2.0
 """A call that is in the thread for this long is logged before it ends."""
 ROOM_PERIOD_S = 1.0
-"""How often a full disk is tried again: that writes a few megabytes."""
+"""How often a full disk is tested for room. Each test writes a few megabytes, so it must not be frequent."""
 CHECK_PERIOD_S = 1.0
 """How often the files are checked for changes by others."""
 SHRINK_PAUSE_S = 0.05
 SHRINK_SHARE = 0.1
 """Steps that shrink a file take about this share of the time at most, so that writes go on even on a slow disk."""
 LAST_ANSWERS_S = 0.5
-"""The delay before a restart for quarantine closes the links, so that the answer to `verify` can leave."""
+"""The delay before the restart for a quarantine. That restart also closes the links, and an operator's `verify`, which
+may have found the difference, should get its answer first."""
 _FOR_EVIDENCE = "the store is in quarantine, and its files are being copied as evidence"
 
 _log = logger("quorate.persistence")
@@ -179,6 +189,7 @@ class PersistenceActor(Actor):
         self._reported_call: float | None = None
         """When the call began that was last logged as stuck."""
         self._errors = 0
+        """How often the disk has refused something, for the metrics."""
         self._serf_error = self._shrink_error = self._told_error = ""
         """The last errors of serf.db and of shrinking, and the last error that Raft was told of. Each is "" if all is
         well."""
@@ -187,6 +198,7 @@ class PersistenceActor(Actor):
     async def on_start(self) -> None:
         """Open both files.  That needs some room on the disk, and waits for it."""
         await self._jobs.finish()  # the last incarnation may have left a commit in the thread
+        # This is rule 8. `quarantine()` gives the reason from the flag file, or "" if there is no such file.
         if self._data_dir.quarantine():
             self._data_dir.close_files()
             await asyncio.to_thread(keep_evidence, self._data_dir.path)
@@ -215,7 +227,8 @@ class PersistenceActor(Actor):
         # The new incarnation is not sending any snapshots, so none has to be kept for that.
         self._raft.hold(())
         self._raft_incarnation, self._written, self._refused = msg.incarnation, 0, None
-        # A raft actor that loads a quarantine asks for a resync at once, so the evidence comes first.
+        # The quarantine flag is written, but the restart that copies the files is still to come. A Raft actor that
+        # learned of the flag now would ask for the leader's snapshot, which would overwrite the evidence.
         if self._is_evidence_due:
             raise StartAnew(_FOR_EVIDENCE)
         loaded = replace(loaded, quarantine=self._data_dir.quarantine(), evidence=self._data_dir.evidence())
@@ -243,7 +256,7 @@ class PersistenceActor(Actor):
             self._tell_raft(RaftWritten(msg.incarnation, msg.sequence))
             return
         try:
-            # On a full disk, `_commit` refuses the write at once.
+            # On a full disk the write goes to `_commit` too, because that refuses it at once (rule 5).
             if self._full is not None or self._latency.needs_thread(self.context.now()):
                 yield from self._commit("raft.db", partial(self._prepare_write, msg), is_of_log=True)
             else:
@@ -253,7 +266,7 @@ class PersistenceActor(Actor):
             self._tell_raft(RaftWritten(msg.incarnation, msg.sequence, str(error)))
             return
         self._written, self._refused = msg.sequence, None
-        # A snapshot from the leader replaces the store that differed.
+        # This write has installed a snapshot from the leader, which replaces the store that differed.
         if msg.snapshot is not None and msg.snapshot.received and self._data_dir.quarantine():
             yield partial(end_quarantine, self._data_dir.path)
         self._tell_raft(RaftWritten(msg.incarnation, msg.sequence))
@@ -262,14 +275,13 @@ class PersistenceActor(Actor):
 
     def _prepare_write(self, write: RaftWrite) -> Commit:
         """Run a write's statements, and return its commit. A large write goes to the thread as a whole instead."""
+        # `append` has the new entries, and `stage` the chunks of a leader's snapshot that have arrived.
         size = sum(len(data) for data, _, _ in write.append) + sum(len(chunk) for _, chunk in write.stage)
         return partial(self._raft.write, write) if size > LARGE_WRITE_BYTES else self._raft.prepare_write(write)
 
     def _write_on_loop(self, write: RaftWrite) -> None:
-        """Commit a write without the thread.
-
-        `_took` logs a slow commit, so the warning of a slow handler is turned off.
-        """
+        """Commit a write without the thread (rule 2)."""
+        # `_took` logs a slow commit, so the runtime is told not to warn of a slow handler as well.
         self.context.excuse()
         began = self.context.now()
         try:
@@ -284,7 +296,7 @@ class PersistenceActor(Actor):
 
     @handles(SnapshotStage)
     def stage_chunks(self, msg: SnapshotStage, sender: Sender) -> None:
-        """Store chunks of a snapshot that is being made."""
+        """Store chunks of a snapshot that this server is making. They have no effect until a `RaftWrite` names it."""
         self._jobs.add(self._stage_chunks(msg, sender))
 
     def _stage_chunks(self, msg: SnapshotStage, sender: Sender) -> Job:
@@ -311,13 +323,14 @@ class PersistenceActor(Actor):
         self._jobs.add(self._read_chunk(msg, sender))
 
     def _read_chunk(self, msg: SnapshotRead, sender: Sender) -> Job:
+        # A `yield` does not return the function's result, so the thread leaves it in this list.
         found: list[bytes | None] = []
         yield lambda: found.append(self._raft.chunk(msg.index, msg.number))
         self.context.reply(sender, SnapshotPiece(found[0]))
 
     @handles(SnapshotHold)
     def hold_snapshots(self, msg: SnapshotHold, sender: Sender) -> None:
-        """Keep the snapshots that are being sent to other servers."""
+        """Keep the snapshots that are being sent to other servers, even after a newer one has replaced them."""
         self._jobs.add(_on_loop(self._hold_snapshots, msg))
 
     def _hold_snapshots(self, msg: SnapshotHold) -> None:
@@ -370,6 +383,7 @@ class PersistenceActor(Actor):
             self._jobs.add(self._flush_serf())
 
     def _flush_serf(self) -> Job:
+        """Commit all waiting writes to serf.db as one, and answer their senders."""
         write, writers = self._serf_write, self._serf_writers
         self._serf_write, self._serf_writers, self._is_serf_write_due = None, [], False
         if write is None:
@@ -419,6 +433,7 @@ class PersistenceActor(Actor):
     @handles(CheckFiles)
     def check_files(self, msg: CheckFiles, sender: Sender) -> None:
         """Find files that were removed, replaced or overwritten, and a disk that does not answer."""
+        # A stuck disk is noticed here and not in the job, because the job would wait behind the stuck call.
         since = self._jobs.waits_since if self._data_dir.thread.is_busy else None
         if since is not None and since != self._reported_call and self.context.now() - since >= STUCK_S:
             self._reported_call = since
@@ -432,20 +447,22 @@ class PersistenceActor(Actor):
             self._jobs.add(self._check_files())
 
     def _check_files(self) -> Job:
+        """Check the files, retry what the disk has refused, and tell Raft of the errors that remain (rule 10)."""
         if self._full is None:
             self._check_intact()
             yield from self._try_again()
         self._is_check_due = False
         error = str(self._full or "") or self._raft.fold_error or self._serf.fold_error or self._serf_error
         # An error is reported at every check, because Raft may have restarted and forgotten it. Its end is reported
-        # once.
+        # once, as "". `_tell_raft` returns False if the mailbox refuses the report, and the next check then repeats it.
         if (error or self._told_error) and self._tell_raft(DiskErrorReport(error)):
             self._told_error = error
 
     def _check_intact(self) -> None:
         """Crash if something else has changed the files (rule 7), and otherwise plan to shrink them.
 
-        `_fail` turns the error of a full disk into a WriteError, which is only logged.
+        The check may have to write. The inner `try` passes its error to `_fail`, which always raises. If that is a
+        WriteError, as on a full disk, the outer `try` only logs it.
         """
         try:
             try:
@@ -458,7 +475,7 @@ class PersistenceActor(Actor):
             self._shrink_after(SHRINK_PAUSE_S)
 
     def _try_again(self) -> Job:
-        """Repeat what the disk has refused, and nobody else would ask for again."""
+        """Retry the failed checkpoints and the refused write to serf.db. Raft resends its own writes by itself."""
         for db in (self._raft, self._serf):
             if db.fold_error:
                 self._errors += 1
@@ -492,12 +509,16 @@ class PersistenceActor(Actor):
             self.context.after(pause_s, Shrink())
 
     def _fold_log(self) -> Job:
-        """Make raft.db's checkpoint: in the thread, and after the answer to the write that made it due."""
+        """Make raft.db's checkpoint in the thread. Callers answer their write first, so that it does not wait for this.
+
+        There are no statements to prepare, so the lambda only returns the checkpoint in place of a commit.
+        """
         return self._commit("", lambda: self._raft.fold_log)
 
     def _commit(self, file: str, prepare: Callable[[], Commit], *, is_of_log: bool = False) -> Job:
         """Prepare a transaction on the event loop, and commit it in the thread. Raises what `_fail` raises.
 
+        prepare: runs the statements, and returns the function that commits them.
         file: the file in whose statistics the time counts; "" for housekeeping.
         is_of_log: the commit is a write of Raft, whose time decides whether later ones need the thread.
         """
@@ -510,7 +531,7 @@ class PersistenceActor(Actor):
             nonlocal taken_up, ended
             taken_up = now()
             commit()
-            ended = now()  # here, since a busy loop hears of it later
+            ended = now()  # The thread reads the clock, because a busy event loop would hear of the end late.
 
         try:
             commit = prepare()
@@ -518,11 +539,13 @@ class PersistenceActor(Actor):
         except StorageError as error:
             self._fail(error)
         if is_of_log:
-            # The commit alone. If the way to the thread counted, it would keep a fast disk's writes there.
+            # Only the commit itself counts. With the wait for the thread, a fast disk would look slow, and its writes
+            # would never return to the event loop.
             self._latency.note(ended, ended - taken_up)
         self._took(file, began, ended)
 
     def _took(self, file: str, began: float, ended: float) -> None:
+        """Count a commit's time. A stall is logged, and sends Raft's writes to the thread for a while."""
         elapsed_s = ended - began
         if file:
             self._commits[file].add(elapsed_s)
@@ -532,7 +555,11 @@ class PersistenceActor(Actor):
             _log.warning("%s took %.0f ms: the disk is slow or busy", what, elapsed_s * 1000)
 
     def _fail(self, error: StorageError) -> NoReturn:
-        """Raise WriteError if nothing of a write was kept, or the disk is full.  Any other error closes the files."""
+        """Handle an error of the disk, and raise.
+
+        A WriteError passes unchanged (rule 3). A FullAtSync becomes a WriteError, and begins the wait for room
+        (rule 5). Any other error closes the files, and crashes the actor because no caller catches it (rule 4).
+        """
         self._errors += 1
         if isinstance(error, FullAtSync):
             self._full = error
@@ -557,4 +584,4 @@ class PersistenceActor(Actor):
 def _on_loop(work: Callable[..., None], *arguments: object) -> Job:
     """A job that needs no thread, only its place in the order."""
     work(*arguments)
-    yield from ()
+    yield from ()  # This makes the function a generator, so that `work` runs only when the job's turn has come.

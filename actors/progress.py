@@ -1,7 +1,8 @@
 """How far a long wait has come and how long it will still take, for the log, `status`, `health` and the status page.
 
 An actor gives its `ProgressTracker` a `WorkDone` about once a second.  If 400 of 1,000 units are done, and the last 100
-took five seconds, the tracker shows "40% done, about 30 s left".
+took five seconds, the tracker shows "40% done, about 30 s left".  To *show* a `Progress` is to put it into `shown`,
+from where the reports take it, and to log it now and then.
 """
 
 from __future__ import annotations
@@ -49,14 +50,16 @@ class ProgressTracker:
 
     def __init__(self, log: Callable[[str, object], None]) -> None:
         self.shown: list[Progress] = []
-        """The progress of the task, or nothing if there is no task."""
+        """The progress of the task as the only item, or empty if there is no task.  The reports want a list."""
         self.due_at = 0.0
         """When `measure` should be called again."""
         self._log = log
         self._samples: deque[tuple[float, int]] = deque(maxlen=_SAMPLES)
         """Pairs of a time and the work that was left then."""
         self._total = 0
+        """The highest total that the task has had."""
         self._began_at = self._logs_at = 0.0
+        """When a task was first shown after a time without one, and when the next line is due in the log."""
 
     def measure(self, now: float, work: WorkDone | None) -> None:
         """Show how far a task is, with an estimate from its recent speed. None means that there is no task."""
@@ -74,18 +77,21 @@ class ProgressTracker:
             self._logs_at = now + max(_NEXT_LINE_S, (now - self._began_at) / 10)
 
     def _estimate(self, now: float, work: WorkDone) -> Progress:
+        """Take a sample, and work out the figures.  A different `what` means that a new task has begun."""
         if not self.shown or self.shown[0].what != work.what:
             self._samples.clear()
             self._total = 0
         if work.total <= 0:
             return Progress(work.what)
-        # A finished part may drop out of both figures, as one of several indexes does. It still counts as done.
+        # A finished part may drop out of both figures. For example, 100 of 300 becomes 0 of 200 when the first of three
+        # indexes is built. Measuring what is left against the highest total keeps that at 33%.
         self._total = max(self._total, work.total)
         left = max(0, work.total - work.done)
         if self._samples and left > self._samples[0][1]:
             self._samples.clear()  # More work has come, so the samples no longer show the speed.
         if not self._samples or now >= self._samples[-1][0] + _SAMPLE_EVERY_S:
             self._samples.append((now, left))
+        # The speed is the average since the oldest sample. There is no estimate if nothing has moved or is left.
         since, left_then = self._samples[0]
         has_speed = len(self._samples) > 1 and 0 < left < left_then
         left_s = ceil(left * (now - since) / (left_then - left)) if has_speed else None

@@ -7,6 +7,14 @@ port and a limit of its own.  `Connections` enforces the limit:
    which has not sent a request yet.
 2. If none is silent, a few more connections are accepted, so that a full server still passes its health checks.  Each
    of them serves one request about the server's health, and answers any other request with a 503.
+3. If those are taken too, a new connection gets a 503 at once, and is closed.
+
+An accepted socket first gets a `_NewConnection` as its protocol, which asks `Connections` and then hands the socket to
+aiohttp.  With TLS, a `TlsConnection` (tls.py) sits between the socket and those protocols.  The actor also checks the
+files of the tokens and certificates for changes, once a second.
+
+A server stops in two steps.  At `Finish` the port closes, but open requests still get their answers.  `on_stop` later
+ends whatever is left.
 """
 
 from __future__ import annotations
@@ -52,7 +60,8 @@ _FULL: Final = (
 )
 
 RECOUNT_S: Final = 0.1
-"""How often a full port looks for closed connections.  In a flood, a look for each new one would hold requests up."""
+"""How often a full port looks for closed connections.  That look visits every connection, so in a flood it would hold
+requests up if each new connection caused one."""
 _FEW: Final = 128
 """With at most this many connections a look is cheap, so RECOUNT_S does not apply."""
 
@@ -74,7 +83,7 @@ class Connections:
         """Whether the latest connection was beyond the limit.  The warning is logged only when this becomes true."""
         self._recount_at = 0.0
         self._open: dict[asyncio.Transport, socket] = {}
-        """The counted connections.  Closed ones are removed only at the limit."""
+        """The counted connections.  Closed ones stay in here until `_forget_closed` looks for them."""
         self._silent: dict[asyncio.Transport, bool] = {}
         """The connections without a request so far, the oldest first, and for each whether it is beyond the limit."""
 
@@ -87,6 +96,7 @@ class Connections:
         if len(self._open) >= self._max and monotonic() >= self._recount_at:
             self._forget_closed()
             self._recount_at = monotonic() + (RECOUNT_S if len(self._open) > _FEW else 0.0)
+        # A connection that replaces a silent one counts as within the limit, because the total has not grown.
         is_over = len(self._open) >= self._max and not self._make_room()
         was_full, self._is_full = self._is_full, is_over
         if is_over and not was_full:
@@ -100,7 +110,10 @@ class Connections:
         return self._protocol()
 
     def heard(self, transport: asyncio.Transport | None) -> bool:
-        """Note that a connection has sent a request.  Returns whether it is beyond the limit, and has to be closed."""
+        """Note that a connection has sent a request.  Returns whether it is beyond the limit, and has to be closed.
+
+        Only the first request can get True.  `answer` calls this for aiohttp, and etcd's API calls it by itself.
+        """
         return transport is not None and self._silent.pop(transport, False)
 
     def transports(self) -> list[asyncio.Transport]:
@@ -126,7 +139,7 @@ class Connections:
         return response
 
     def _make_room(self) -> bool:
-        """Close the oldest connection without a request, if there is one."""
+        """Close the oldest connection without a request.  Returns whether there was one."""
         if not self._silent:
             return False
         oldest = next(iter(self._silent))
@@ -135,7 +148,11 @@ class Connections:
         return True
 
     def _forget_closed(self) -> None:
-        """Stop counting closed connections.  Only their own protocols hear of the end, so this asks the sockets."""
+        """Stop counting closed connections.
+
+        asyncio tells only a connection's own protocol of its end.  So this asks the sockets, whose descriptor is -1
+        once they are closed.
+        """
         for transport in [transport for transport, held in self._open.items() if held.fileno() < 0]:
             del self._open[transport]
             self._silent.pop(transport, None)
@@ -154,7 +171,9 @@ class _NewConnection(asyncio.Protocol):
         writer = cast("asyncio.Transport", transport)
         protocol = self._connections.let_in(writer)
         if protocol is not None:
-            if hasattr(transport, "max_size"):  # asyncio's own transports read 256 KiB
+            # asyncio's own transports read 256 KiB at a time, for which no memory has been reserved yet.  A
+            # `TlsConnection` has no such attribute, and reads less anyway.
+            if hasattr(transport, "max_size"):
                 transport.max_size = READ_BYTES
             transport.set_protocol(protocol)
             protocol.connection_made(transport)
@@ -183,6 +202,7 @@ class HttpActor(Actor):
     """
 
     api = "HTTP"
+    """The port's name in the log and in errors."""
     prefers_http2 = False
     """What TLS picks where a client offers both versions of HTTP."""
 
@@ -245,7 +265,9 @@ class HttpActor(Actor):
         await self._runner.setup()
         hosts = [self._address.host]
         if self._admission.is_closed and self._address.is_wildcard and self._address.is_ipv6:
-            hosts.append("0.0.0.0")  # A platform whose peers speak IPv6 may probe by IPv4.
+            # asyncio's socket at [::] takes only IPv6, but a hosting platform may send its health checks by IPv4.  The
+            # second socket exposes no data, because a closed server tells strangers only whether those checks pass.
+            hosts.append("0.0.0.0")
         try:
             # asyncio accepts `backlog` connections in one go, before any of them can be refused, so it is small here.
             self._listener = await asyncio.get_running_loop().create_server(
@@ -254,9 +276,10 @@ class HttpActor(Actor):
         except OSError as error:
             raise why_not_served(self._address, error, self.api) from None
         for listening in self._listener.sockets:
+            # By this label, a forked child of the program finds its copies of these sockets, and lets go of them.
             label_socket(listening)
-            # asyncio has also made that number the length of the system's queue, which has to be longer.  Its wrapper
-            # of the socket has no `listen`, but a duplicate has.
+            # asyncio has also made `backlog` the length of the system's queue, which has to be longer.  A second call
+            # of `listen` changes that.  asyncio's wrapper of the socket lacks the method, but a duplicate has it.
             with listening.dup() as same:
                 same.listen(BACKLOG)
         log.info("%s: %s://%s", self.api, "https" if self._tls else "http", self._address)

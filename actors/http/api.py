@@ -4,6 +4,9 @@ A handler builds a command or a query for the key-value store, or names an opera
 the *gateway*, the actor that takes the requests of all clients and finds the leader for them.  The JSON of the answer
 is the same as that of the command line's `--format json`.
 
+In the gateway's answer, each result of the store is still encoded.  `_decoded` gives an object of `store`, which may be
+a `Failed`, and `_checked` raises in that case.
+
 A handler refuses a request by raising `ApiError`, which becomes {"error": CODE, "message": TEXT}.  openapi.py says what
 each status means.
 
@@ -79,7 +82,9 @@ from transport.util.text import shortened
 TIMEOUT_S: Final = 5.0
 """How long a request waits for the gateway, unless it has the parameter `timeout`."""
 _SCRAPER_PREFIX: Final = "metrics-only/"
-"""A token with this prefix sees all names in the metrics. A shorter prefix, such as a tenant's `m`, does not count."""
+"""A token with exactly this prefix sees the names of all classes in the metrics.  Nothing is stored under it, so
+Prometheus needs no right to any data.  A shorter prefix that covers this one, such as a tenant's `m`, does not count.
+"""
 
 _STATUS: Final = {
     Code.BAD_REQUEST: 400,
@@ -135,8 +140,10 @@ class HttpApi:
         conditions = Preconditions.of(request)
         found, age = await self._query(request, store.get(_key(request), _number(request, "revision", 0)))
         assert isinstance(found, store.Found), "the answer to a query for a key that is there"
-        # The body of a stale read includes its age, which differs each time.  So its ETag is a weak one.
+        # `age` is empty unless the read is stale.  The body of a stale read includes its age, which differs each time,
+        # so its ETag is a weak one.
         headers = {"ETag": f"W/{tag_of(found.revision)}" if age else tag_of(found.revision)}
+        # If-Match is judged first, and then If-None-Match.
         if conditions is not None and not conditions.is_matched(found.revision):
             raise _precondition_failed(found.key, found.revision)
         if conditions is not None and conditions.is_known(found.revision):
@@ -151,7 +158,8 @@ class HttpApi:
         page, age = await self._query(request, query)
         assert isinstance(page, store.Page), "the answer to a query for keys"
         items = [pair_report(found) for found in page.items]
-        # The same bytes as `json_response` gives, in half the time: a page has megabytes, and others wait.
+        # These are the same bytes as `json_response` gives, in half the time.  That matters because a page may have
+        # megabytes, and the event loop is blocked meanwhile.  `format` adds the spaces after commas and colons.
         packed = msgspec.json.encode({"items": items, "next": page.next or None, "revision": page.revision, **age})
         body = msgspec.json.format(packed, indent=0) + b"\n"
         return web.Response(body=body, content_type="application/json", charset="utf-8")
@@ -167,13 +175,14 @@ class HttpApi:
 
     async def transact(self, request: web.Request) -> web.Response:
         """Carry out the transaction in the body.  `succeeded` says whether its comparisons held; both are a 200."""
+        # `decode` calls `parse_txn`, but first makes a client wait if its large bodies have taken too much time.
         try:
             command = await request[CALLER].decode(parse_txn, await _body(request))
         except TooManyOperationsError as error:
             raise ApiError(413, Code.TOO_LARGE, str(error)) from None
         except TransactionError as error:
             raise ApiError(400, Code.BAD_REQUEST, f"no transaction: {error}") from None
-        # Only the body names the keys, so callers.py could not check them.
+        # Only the body names the keys, so callers.py could not check them.  There is no grant if no token is needed.
         if request[CALLER].grant() is not None:
             request[CALLER].require("write", keys_of(command))
         reason = command_error(command)
@@ -207,7 +216,10 @@ class HttpApi:
             raise
 
     async def _watch(self, request: web.Request, watched: str, *, is_prefix: bool) -> web.StreamResponse:
-        """Run a watch, which holds one of the server's slots for streams until it ends."""
+        """Run a watch, which holds one of the server's slots for streams until it ends.
+
+        The slots are counted by client, which is the token or else the address, so that one cannot take the last ones.
+        """
         client = request[CALLER].client
         if not self._counts.streams.take(client, STREAMS_MAX):
             raise ApiError(
@@ -235,7 +247,8 @@ class HttpApi:
     async def _check_reached(self, request: web.Request, revision: int) -> None:
         """Refuse a revision that the store has not reached.
 
-        This server may be behind, so the leader is asked too.  Without a leader the revision is accepted.
+        This server's own copy may be behind.  So if that copy lacks the revision, a linearizable read at the revision
+        decides.  If that read gets no answer, as without a leader, the revision is accepted.
         """
         own, _, _ = await self._ask(request, "read", [store.list_keys(limit=1), STALE])
         if revision <= _checked(own).revision:
@@ -247,7 +260,7 @@ class HttpApi:
         result = _decoded(then)
         # A compacted revision has been reached.  The watch itself reports whether it has missed anything.
         if isinstance(result, store.Failed) and result.code != "compacted":
-            _checked(then)
+            _checked(then)  # This raises the store's refusal.
 
     async def _watched(self, request: web.Request, query: bytes, wait_s: float) -> store.KvResult:
         """Ask the gateway for changes, and wait up to `wait_s` for the first."""
@@ -273,7 +286,8 @@ class HttpApi:
     ) -> web.Response:
         """Put or delete a key, if the conditions in the headers and in `?revision=` hold.
 
-        A condition that fails is a 409 if the request has only `?revision=`, and a 412 if it has such a header.
+        `conditions` are the headers If-Match and If-None-Match, or None without them.  A condition that fails is a 409
+        if the request has only `?revision=`, and a 412 if it has one of those headers.
         """
         revision = _number(request, "revision", 0) if "revision" in request.query else None
         if conditions is None:
@@ -282,14 +296,16 @@ class HttpApi:
                 # A put with both a lease and a revision is sent as a transaction, which reads the key if the revision
                 # differs.  The client gets the same conflict as for a plain put.
                 there = answer.results[0]
-                has = there.revision if isinstance(there, store.Found) else ABSENT
-                raise _failure(store.conflict(write.key, has, revision))
+                present_revision = there.revision if isinstance(there, store.Found) else ABSENT
+                raise _failure(store.conflict(write.key, present_revision, revision))
             return json_response({"key": write.key, "revision": answer.revision})
         conditional = conditions.write(write, revision)
         result = _decoded((await self._ask(request, "propose", [conditional.command]))[0])
+        # A conflict only means that a condition has failed, which becomes a 412 below.
         if isinstance(result, store.Failed) and result.code != "conflict":
             raise _failure(result)
         assert isinstance(result, store.Changed | store.Answered | store.Failed), "the answer to a change"
+        # From here on, `revision` is that of the write or, if nothing was written, the one that the key has.
         is_written, revision = conditional.outcome(result)
         if is_written:
             return json_response({"key": write.key, "revision": revision})
@@ -350,6 +366,7 @@ class HttpApi:
 
     async def info(self, request: web.Request) -> web.Response:
         """Answer with the details of this server; commands of event handlers are for tokens that may write all keys."""
+        # Those are the shell commands that the server runs at gossip's events, and may contain secrets.
         report = await self._ask(request, "info", {})
         if not request[CALLER].may("write", [EVERY_KEY]):
             report["event_handlers"].pop("commands", None)
@@ -360,11 +377,11 @@ class HttpApi:
         asked = {
             "cursor": _cursor(request),
             "wait_s": float(_number(request, "wait", 0)),
-            "recent": True,
+            "recent": True,  # Without a cursor, begin with the events that are kept, and not with the next one.
         }
         page = await self._ask(request, "event.watch", asked)
         if not request[CALLER].may("read", [EVERY_KEY]):
-            # These have content of users, which a token for some keys may not read.
+            # Gossip's user events and queries carry the application's data, which no prefix of a key covers.
             page["entries"] = [event for event in page["entries"] if event["event"] not in ("user", "query")]
         return json_response(page)
 
@@ -384,6 +401,8 @@ class HttpApi:
         """The gateway's health report.  A caller who may use nothing but the probes learns only which checks pass."""
         report: dict[str, Any] = await self._ask(request, "health", _readable(request))
         caller = request[CALLER]
+        # `is_shut_out`: this caller lacks a token that a closed server wants, or is another system user.
+        # `closes_http`: the port serves only /health and /ready to anybody.
         if not (caller.is_shut_out or caller.admission.closes_http):
             return report
         # Details name servers, addresses and paths, and may quote what a state machine has raised.
@@ -399,17 +418,19 @@ class HttpApi:
         readable = {} if sees_all else _readable(request)
         # The queues are counted only if the store has keys and answers reads.  A read that is sure to be refused would
         # show in the metrics as a failed request.
-        is_set = {name for name in (_HAS_KEYS, *_REFUSES_READS) if any(value for _, value in samples.get(name, ()))}
-        if is_set == {_HAS_KEYS}:
+        nonzero = {name for name in (_HAS_KEYS, *_REFUSES_READS) if any(value for _, value in samples.get(name, ()))}
+        if nonzero == {_HAS_KEYS}:
             samples |= await self.backlog.samples(lambda prefix: sees_all or caller.may("read", [prefix]))
         with suppress(ApiError):  # The other metrics are still worth having.
             report = await self._ask(request, "methods.local", readable)
             samples |= method_samples(msgspec.convert(report, MethodReport).methods)
-        if _HAS_KEYS in is_set:
-            with suppress(ApiError):  # The gateway waits for a new estimate during half of the timeout.
+        if _HAS_KEYS in nonzero:
+            # The gateway waits for a new estimate during half of the timeout, which is as long as the queues get.
+            with suppress(ApiError):
                 samples |= table_samples(await self._ask(request, "sizes", readable, timeout_s=2 * WAIT_S))
         samples |= self._counts.samples()
         if SCRAPER_HEADER in request.headers:
+            # Prometheus gets 0 as the first sample of each new counter, or its `rate` would miss the first counts.
             # Scrapers are told apart by their address and their token, since each token may see other series.
             scraper = request.remote, grant and (grant.name, *grant.prefixes)
             samples = self._first_samples.from_zero(scraper, samples)
@@ -442,13 +463,15 @@ class HttpApi:
         """Send an operation to the gateway, and return its decoded answer.  Raises ApiError.
 
         "propose" takes a list of commands, and answers with a list of their results.  "read" takes [query,
-        consistency], and answers with [result, applied index, age in milliseconds].  Those results are still encoded:
-        see `_checked` and `_decoded`.
+        consistency], and answers with [result, applied index, age in milliseconds].  Those results are still encoded.
         """
         timeout_s = _timeout_s(request) if timeout_s is None else timeout_s
         for_store = op in ("propose", "read")
+        # The id is 0, because an ask finds its own answer.  The "" is the name of a shell's user, which HTTP lacks.
+        # With `for_store`, a server whose state machine has no key-value store refuses the request.
         message = Request(0, op, encode_payload(payload), round(timeout_s * 1000), tracing.parents.get(), "", for_store)
-        # The store needs the caller's rights only to judge leases, so a request for one key without a lease skips this.
+        # The store needs the caller's rights only to judge leases, because only it knows which keys a lease holds.  So
+        # a request for one key without a lease skips this.
         if "key" not in request.match_info or "lease" in request.query:
             message = _with_rights(request, message)
         if op == "propose":
@@ -457,6 +480,7 @@ class HttpApi:
         return await self._send(message, timeout_s)
 
     async def _send(self, message: Request, timeout_s: float) -> Any:
+        """Ask the gateway, and return the decoded payload of its answer.  Any failure becomes an ApiError."""
         try:
             # This waits a little longer than the gateway, which answers at the deadline and knows how the request
             # ended.
@@ -473,7 +497,10 @@ class HttpApi:
 
 
 def _readable(request: web.Request) -> dict[str, Any]:
-    """The arguments that limit the names in a report to the caller's rights. A probe may come without any rights."""
+    """The arguments that limit the names in a report to the caller's rights, or {} if it may see all names.
+
+    /health and /ready need no token, so their caller may have no rights at all, and then sees no names.
+    """
     try:
         grant = request[CALLER].grant()
     except Denied:
@@ -539,13 +566,14 @@ async def _body(request: web.Request) -> bytes:
     size = request.content_length or (store.VALUE_BYTES_MAX if request.body_exists else 0)
     if size > store.VALUE_BYTES_MAX:
         raise _too_large()
-    if size > FREE_BYTES:
+    if size > FREE_BYTES:  # A smaller body needs no reservation.
         await reserve(request[CALLER].body, size)
     body = bytearray()
     try:
         async with asyncio.timeout(BODY_TIMEOUT_S):
             await ask_for_body(request)
-            # Not `request.read`, which keeps the body for as long as the connection is idle.
+            # `request.read` would keep the body for as long as the connection is idle.  This loop also stops early if a
+            # chunked body grows beyond the limit.
             while len(body) <= size and (more := await request.content.readany()):
                 body += more
     except TimeoutError:
@@ -554,7 +582,7 @@ async def _body(request: web.Request) -> bytes:
     if len(body) > store.VALUE_BYTES_MAX:
         raise _too_large()
     if size > len(body):
-        # This shrinks the reservation.
+        # A chunked body was smaller than assumed.  `take` replaces the reservation, and so shrinks it.
         request[CALLER].body.take(len(body))
     return bytes(body)
 
@@ -564,7 +592,10 @@ def _too_large() -> ApiError:
 
 
 async def continue_later(_request: web.Request) -> None:
-    """Replace aiohttp's `100 Continue`, which would come before the checks: `ask_for_body` sends it."""
+    """Do nothing, in place of aiohttp's handler for the header Expect.
+
+    That handler sends `100 Continue` before the request is checked and has its memory.  `ask_for_body` sends it later.
+    """
 
 
 async def ask_for_body(request: web.BaseRequest) -> None:

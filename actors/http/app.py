@@ -8,6 +8,9 @@
 3. `send_within_budget` reserves memory for a large answer, and sends it (sending.py).
 4. `_check_parameters_and_headers` refuses what the path does not take.  The parameters of each path come from the
    OpenAPI document, so a new parameter has to be added to openapi.py.
+
+With tracing, a middleware that makes the request's span comes before all of these.  The actor and the relay each add a
+middleware of their own.
 """
 
 from __future__ import annotations
@@ -41,7 +44,8 @@ _HEADERS: Final = {
     429: {"Retry-After": "1"},
     503: {"Retry-After": "1"},
 }
-"""The further headers of an error, by its status.  After a 408 or a 413, a part of the body may still be unread."""
+"""The further headers of an error, by its status.  After a 408 or a 413, a part of the body may still be unread, so the
+connection cannot carry another request."""
 
 _BEGUN: Final = web.RequestKey("begun", web.StreamResponse)
 """The key under which a request keeps its streamed response, once the status has been sent."""
@@ -49,7 +53,8 @@ _BEGUN: Final = web.RequestKey("begun", web.StreamResponse)
 _KEY: Final = "/v1/kv/{key}"
 """The route of a key as the OpenAPI document spells it, and as aiohttp reports it."""
 _KEY_ROUTE: Final = "/v1/kv/{key:(?s:.+)}"
-"""The key is the whole rest of the path, with slashes and line ends; aiohttp has decoded it."""
+"""The same route as it is registered.  The pattern makes the key the whole rest of the path, with slashes and line
+ends.  aiohttp has decoded it."""
 
 
 _PARAMETERS: Final = {
@@ -151,6 +156,7 @@ def _with_methods(handler: Handler) -> Handler:
 async def _check_parameters_and_headers(request: web.Request, handler: Handler) -> web.StreamResponse:
     """Refuse headers and parameters that the path does not take: a misspelt condition would be no condition."""
     resource = request.match_info.route.resource
+    # The document lists no HEAD or OPTIONS, which take what the GET takes.  An unknown path has no resource.
     operation = (
         "GET" if request.method in ("HEAD", "OPTIONS") else request.method,
         resource.canonical if resource else "",
@@ -172,13 +178,15 @@ async def _check_parameters_and_headers(request: web.Request, handler: Handler) 
 
 
 async def _begin_response(request: web.Request, response: web.StreamResponse) -> None:
-    """Forbid caches to store answers, errors too: without this header they may keep a 404 for as long as they like.
+    """Just before the headers are sent, forbid caches to store the answer, and note if a stream has begun.
 
-    `no-cache` would let them store values and ask again by ETag, which a new cluster may use for another value.  The
-    files of the status page have that header, as their ETags are checksums.
+    Errors get `no-store` too, or a cache could keep a 404 for as long as it likes.  `no-cache` would not do, because a
+    cache could then store a value and ask again by its ETag.  That is a revision, which a new cluster may use for
+    another value.  The files of the status page set `no-cache` themselves, because their ETags are checksums.
     """
     response.headers.setdefault("Cache-Control", "no-store")
-    # Only a stream begins while its handler runs.  A `web.Response`, which is a subclass, is sent afterwards.
+    # `_errors_as_json` has to know whether it can still send a status.  Only a stream begins while the middlewares run.
+    # A `web.Response` is sent afterwards, and is a subclass, so `isinstance` would not tell them apart.
     if type(response) is web.StreamResponse:
         request[_BEGUN] = response
 
@@ -204,11 +212,13 @@ def _errors_as_json(bound: Address, names: Collection[str], admission: Admission
                 return await handler(request)
         except Denied as denied:
             refusal = error_of(denied)
+            # A person has opened the status page, and gets the refusal as a page instead of JSON.
             if request.path == "/":
                 return closed_page(refusal.status, str(denied), _HEADERS.get(refusal.status, {}))
             if _BEGUN not in request:
                 return _as_json(request, refusal)
-            # The status is sent already.  The client learns the reason when it connects again.
+            # The token has lost its rights in the middle of a stream, such as a watch, whose 200 is sent already.  So
+            # the stream just ends, and the client learns the reason when it connects again.
             drop_unread(request)
             return request[_BEGUN]
         except (ApiError, web.HTTPException) as error:
@@ -218,6 +228,7 @@ def _errors_as_json(bound: Address, names: Collection[str], admission: Admission
 
 
 def _as_json(request: web.Request, error: ApiError | web.HTTPException) -> web.StreamResponse:
+    """The response for an error.  aiohttp's own errors get the name of their status as the code, as in `not_found`."""
     if isinstance(error, ApiError):
         return json_response(error.body, error.status, _HEADERS.get(error.status))
     code = HTTPStatus(error.status).name.lower()

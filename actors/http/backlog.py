@@ -9,6 +9,9 @@ A count has to walk over every instance, so it asks the store for one page of gr
 runs in the background, and only when somebody asks for it. A request waits briefly for the count, and then takes the
 latest result, which is a `Census`. Callers with different prefixes or rights see different queues, so each such *scope*
 has a count of its own.
+
+`JobBacklog`, at the end, runs the counts. The store does not record when an item was added, so `Ages` estimates how
+long the oldest item of a queue has waited.
 """
 
 from __future__ import annotations
@@ -35,13 +38,14 @@ FULLEST: Final = 50
 WAIT_S: Final = 0.5
 """How long a request waits for a count that is running."""
 _REST: Final = 50
-"""A result is reused for this many times as long as its steps took, which bounds the cost of frequent requests."""
+"""A result is reused for this many times as long as its steps took, which bounds the cost of frequent requests. The
+last step is left out of that time, so a count that needs only one step is repeated for every request."""
 _PAUSE: Final = 2
 """After a step, counting pauses for this many times as long."""
 _SCOPES_MAX: Final = 32
 _SIGHTINGS_MAX: Final = 2_048
 _RECENT_SIGHTINGS: Final = 120
-"""A *sighting* is a revision, and the time at which this server saw the store at that revision."""
+"""These two limit the lists in `Ages`."""
 _NAME_CHARS_MAX: Final = 100
 """A longer name is cut in the labels of the metrics."""
 _UNNAMED: Final = "", ""
@@ -60,6 +64,7 @@ class QueueCounts:
         """Count more items."""
         for state, count in counts:
             self.counts[state] += count
+        # `waits_since` is the revision at which an item began to wait, so the lowest one belongs to the oldest item.
         if oldest and (self.oldest is None or oldest.waits_since < self.oldest.waits_since):
             self.oldest = oldest
 
@@ -75,7 +80,8 @@ class Census:
     fullest: list[QueueCounts] = field(factory=list)
     """The queues with the most failed items, and after that with the most items."""
     sums: dict[tuple[str, str], QueueCounts] = field(factory=lambda: {_UNNAMED: QueueCounts("")})
-    """The sums over all instances, by the names of the class and the field as the keys spell them."""
+    """The sums over all instances, by the names of the class and the field as the keys spell them. The `prefix` of a
+    sum is that of its class, by which `samples` decides whether a caller may see the names."""
     begun_at: float = field(factory=monotonic)
     _open: dict[str, QueueCounts] = field(factory=dict)
     """The queues of the instance that is being counted, by prefix. More of their groups may follow."""
@@ -87,7 +93,8 @@ class Census:
         group of another instance comes.
         """
         for group in groups:
-            # A queue's prefix without its last segment is the prefix of its instance.
+            # This asks whether the open queues belong to another instance than the group does. A group has the prefix
+            # of its queue, such as `replicated/shop/main/mails/`, which without its last segment is the instance's.
             if self._open and not next(iter(self._open)).startswith(group.prefix[:-1].rpartition("/")[0] + "/"):
                 self.close_instance()
             if group.prefix not in self._open:
@@ -99,11 +106,11 @@ class Census:
     def close_instance(self) -> None:
         """Add the queues of the last instance to the result."""
         for queue in self._open.values():
-            # `kind` is the class, and `name` is the field.
-            _, kind, _, name, _ = queue.prefix.split("/")
-            if len(self.sums) <= QUEUE_SERIES_MAX and (kind, name) not in self.sums:
-                self.sums[kind, name] = QueueCounts(f"{ROOT}{kind}/")
-            self.sums.get((kind, name), self.sums[_UNNAMED]).add(queue.counts.items(), queue.oldest)
+            _, class_name, _, field_name, _ = queue.prefix.split("/")
+            # Each sum becomes series in the metrics, so their number is limited. Further queues count as unnamed.
+            if len(self.sums) <= QUEUE_SERIES_MAX and (class_name, field_name) not in self.sums:
+                self.sums[class_name, field_name] = QueueCounts(f"{ROOT}{class_name}/")
+            self.sums.get((class_name, field_name), self.sums[_UNNAMED]).add(queue.counts.items(), queue.oldest)
         self.total += len(self._open)
         self.fullest += self._open.values()
         self._open = {}
@@ -134,7 +141,8 @@ class Ages:
     """Estimates how long an item has waited.
 
     An item has a revision but no time. So this class remembers when the store was seen at which revision. If it was at
-    revision 50 a minute ago, then an item of revision 40 has waited at least a minute.
+    revision 50 a minute ago, then an item of revision 40 has waited at least a minute. If it was still at revision 30
+    two minutes ago, the item has waited at most two minutes. Each such pair of a revision and a time is a *sighting*.
     """
 
     def __init__(self) -> None:
@@ -148,14 +156,15 @@ class Ages:
         """Record that the store is at this revision now."""
         if not self._recent or now - self._recent[-1][1] >= 1:
             self._recent.append((revision, now))
-        # Answers may overtake each other. A lower revision drops only the sightings above it, so that older items keep
-        # their ages.
+        # The store's answers may overtake each other, so a revision can be lower than the last one. The list has to
+        # stay sorted, but only the sightings above that revision are dropped, so that older items keep their ages.
         while self._seen and revision < self._seen[-1][0]:
             self._seen.pop()
         if not self._seen or revision > self._seen[-1][0]:
             self._seen.append((revision, now))
         if len(self._seen) > _SIGHTINGS_MAX:
-            # Thin the list out, so that neighbours are apart by at least 2 % of their age.
+            # Thin the list out, so that neighbours are apart by at least 2 % of their age. At most three quarters of
+            # the limit stay, so that this does not have to be done again at the next call.
             kept = self._seen[:1]
             for sample in self._seen[1:]:
                 if sample[1] - kept[-1][1] >= (now - sample[1]) / 50:
@@ -164,12 +173,16 @@ class Ages:
 
     def of(self, row: CatalogRow | None, now: float) -> float:
         """The seconds for which a row has been there at least; 0 for none."""
-        # The row existed at the first sighting of its revision or of a later one.
+        # The row existed at the first sighting of its revision or of a later one. A tuple of the revision alone sorts
+        # before that sighting. Without such a sighting, the lower bound is 0.
         at = bisect_left(self._seen, (row.waits_since,)) if row else len(self._seen)
         return round(max(0.0, now - self._seen[at][1]), 3) if at < len(self._seen) else 0.0
 
     def at_most(self, row: CatalogRow | None, now: float) -> float | None:
-        """The seconds since the store was last seen without a row; 0 for none, and None if that is not known."""
+        """The seconds for which a row has been there at most; 0 for none, and None if that is not known.
+
+        This is the time since the last sighting of a revision from before the row.
+        """
         if row is None:
             return 0.0
         before = [at for revision, at in self._recent if revision < row.waits_since]
@@ -195,8 +208,10 @@ class JobBacklog:
         key = (prefix, *within)
         # `pop` moves the scope to the end, so that the one that is dropped below is the least recently used.
         scope = self._scopes[key] = self._scopes.pop(key, _Scope())
-        if len(self._scopes) > _SCOPES_MAX and (dropped := self._scopes.pop(next(iter(self._scopes))).counting):
-            dropped.cancel()
+        if len(self._scopes) > _SCOPES_MAX:
+            dropped = self._scopes.pop(next(iter(self._scopes)))
+            if dropped.counting:
+                dropped.counting.cancel()
         if (scope.counting is None or scope.counting.done()) and monotonic() >= scope.due_at:
             scope.counting = asyncio.create_task(self._count(scope, prefix, within))
         if scope.counting:
@@ -215,9 +230,10 @@ class JobBacklog:
         if census is None:
             return {}
         sums: dict[tuple[str, str], QueueCounts] = {}
-        for (kind, name), queue in census.sums.items():
+        for (class_name, field_name), queue in census.sums.items():
+            # The unnamed sum has no prefix. Names that are hidden, or equal after the cut, share one sum.
             is_named = queue.prefix and may_read(queue.prefix)
-            labels = (unquote(kind)[:_NAME_CHARS_MAX], name[:_NAME_CHARS_MAX]) if is_named else _UNNAMED
+            labels = (unquote(class_name)[:_NAME_CHARS_MAX], field_name[:_NAME_CHARS_MAX]) if is_named else _UNNAMED
             sums.setdefault(labels, QueueCounts("")).add(queue.counts.items(), queue.oldest)
         return {
             "queue_items": [

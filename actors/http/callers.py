@@ -4,11 +4,13 @@ app.py makes a `Caller` (actors/gateway/admission/admission.py) for every reques
 A token has a role, "read" or "write", and the prefixes of the keys that it may use.  The server's `Admission` says who
 is let in:
 
-- Without `tokens`, anybody may call, or only the server's own system user.
+- Without `tokens`, anybody may call.  With `is_for_own_user`, only the server's own system user and root may.
 - With `tokens`, all routes but the OPEN ones and the page's files need a token.
-- `is_closed` also hides the OPEN routes, except for the *probes* /health and /ready, and the page that asks for a
-  token.
-- `closes_http` refuses everything but the probes.
+- With `is_closed`, the OPEN routes need a token too.  The status page and its files stay open if any tokens exist.
+- With `closes_http`, every request is refused.  That is for a server without tokens inside an application, which an
+  attacker might otherwise get to fetch a URL of this port.
+
+The *probes*, /health and /ready, are open in all of these cases, because load balancers have no token.
 """
 
 from __future__ import annotations
@@ -31,6 +33,7 @@ PROBES: Final = frozenset({"/health", "/ready"})
 OPEN: Final = PROBES | {"/v1/openapi.json", "/"}
 """Routes that need no token.  The status page is one, as it shows nothing without the API."""
 PAGE: Final = "/page/"
+"""The path under which the files of the status page are."""
 
 _BESIDE_APPLICATION: Final = (
     "this port serves only /health and /ready, so that the application cannot be made to fetch its own data. Run "
@@ -54,9 +57,11 @@ def admit(request: web.Request, caller: Caller) -> None:
         # No token is needed, but this raises if the port is for the server's own user and another user calls.
         if request.path not in PROBES:
             caller.grant()
+        # Only the rate limit is left to check.
         if admission.rate is None:
             return
     resource = request.match_info.route.resource
+    # The route is the path's pattern, such as /v1/kv/{key}, or "" for an unknown path.
     route = resource.canonical if resource is not None else ""
     if admission.closes_http and route not in PROBES:
         raise Denied(DenialReason.NO_TOKEN, _BESIDE_APPLICATION)
@@ -86,7 +91,10 @@ def error_of(denied: Denied) -> ApiError:
 
 
 def drop_unread(request: web.BaseRequest) -> None:
-    """Close the connection of an ended call if its client is behind: a proper end would wait for it to read."""
+    """Abort the connection of a call that has lost its rights, if bytes are still waiting to be sent to its client.
+
+    An orderly end of the response would wait until the client has read them, which it may never do.
+    """
     if request.transport is not None and request.transport.get_write_buffer_size():
         request.transport.abort()
 
@@ -94,8 +102,8 @@ def drop_unread(request: web.BaseRequest) -> None:
 def _needs(request: web.Request, route: str) -> tuple[Role, list[str]]:
     """The role that a request needs, and the keys or prefixes that it is about.
 
-    The keys of a transaction are in its body, so its handler checks them.  The store checks those of a lease.
-    The handlers under /v1/replicated show what the rights cover.
+    With no keys, only the role is checked here.  The keys of a transaction are in its body, so its handler checks them.
+    The store checks those of a lease.  The handlers under /v1/replicated leave out what the caller may not read.
     """
     role: Role = "read" if request.method in ("GET", "HEAD") else "write"
     if "key" in request.match_info:

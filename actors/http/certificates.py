@@ -8,6 +8,9 @@ OpenSSL verifies a client's certificate only in a full handshake.  That leaves t
 tls.py.  `admit` checks a client that resumes a TLS session, and `client_error` checks a connection that stays open
 while its certificate expires or is revoked.  A *CRL* is a list of revoked certificates, and an *anchor* is the public
 key of the trusted CA at which a client's chain ends.
+
+Each load of the files makes new contexts, while an open connection keeps the context of its handshake.  A TLS session
+can only be resumed with the context that made it.
 """
 
 from __future__ import annotations
@@ -77,10 +80,12 @@ class Certificates:
         """Each open connection with a client certificate adds a function here, which every `look` calls."""
         self._files = cert, key, client_ca
         self._read = self._seen = [*map(state_of, self._files)]
-        """The state of each file when it was last read, and at the last `look`.  An empty `_read` forces a new read."""
+        """The inode, size and time of each file when it was last read, and at the last `look`.  An empty `_read` forces
+        a new read."""
         self.context, self.http2_context, self._validities, self._crls, self._ca_keys = _load_both(*self._files)
         self._issuer_expires: dict[str, datetime] = {}
-        """By the name of a client's issuer, until when the best chain that was seen above that client is valid."""
+        """By the name of a client's issuer, until when the CAs above the client are valid.  A chain ends with its
+        earliest expiry.  If the issuer was seen with several chains, as after its renewal, the latest end counts."""
         self._anchors: WeakKeyDictionary[ssl.SSLContext, dict[str, set[bytes]]] = WeakKeyDictionary()
         """The anchors that full handshakes have led to, by context and by the name of the client's issuer."""
         self._refusal = self._logged = ""
@@ -109,25 +114,28 @@ class Certificates:
         if (der := tls.getpeercert(binary_form=True)) is None:
             return None
         client = certificate_of(der)
-        # A resumed session has no chain, so its end and its CAs are kept from the full handshakes.
+        # A resumed session shows only the client's own certificate.  So each full handshake records, under the issuer's
+        # name, where the chain above it leads and when that expires.
         anchors = self._anchors.setdefault(tls.context, {}).setdefault(client.issuer, set())
         if not tls.session_reused:
             chain = _verified_chain(tls)
             anchors.add(chain[-1].key)
-            anchors = {chain[-1].key}
+            anchors = {chain[-1].key}  # For this client the anchor is known exactly.
             if issuers := chain[1:]:
                 ends = min(certificate.expires for certificate in issuers)
                 self._issuer_expires[client.issuer] = max(ends, self._issuer_expires.get(client.issuer, ends))
         client = client._replace(expires=min(client.expires, self._issuer_expires.get(client.issuer, client.expires)))
         admitted = Admitted(client, frozenset(anchors))
         error = self.client_error(admitted, tls.context)
-        # OpenSSL verifies nothing when it resumes a session.
+        # In a full handshake, OpenSSL refuses a client whose issuer's CRL has expired.  A resumed one must fail too.
         if tls.session_reused and (crl := self._crls.get(client.issuer)) and datetime.now(UTC) > crl.expires:
             error = "CRL has expired"
         if not error:
             return admitted
         if self._is_present(tls.context) and not self._refusal:
-            self._read = []  # A new context knows no sessions, so the client gets to show a renewed certificate.
+            # The client may keep resuming this session, although it has a renewed certificate.  A new context knows no
+            # sessions, so the next `look` loads the files again.  But files that were refused would only fail again.
+            self._read = []
         raise ValueError(error)
 
     def client_error(self, admitted: Admitted, verified_by: ssl.SSLContext) -> str:
@@ -155,13 +163,16 @@ class Certificates:
         The files must have stayed the same since the previous look, because a new key may still follow its certificate.
         """
         before, self._seen = self._seen, [*map(state_of, self._files)]
-        if before == self._seen != self._read:
+        is_steady = before == self._seen
+        if is_steady and self._seen != self._read:
             self._read = self._seen
             refusal = await self._renew()
-            # A certificate that is not valid yet is read at every look, but only its first refusal is audited.
+            # `_renew` empties `_read` for a certificate that is not valid yet, which is then read at every look.  Only
+            # the first of those refusals is audited, when `_refusal` is still empty.
             if self._read or not self._refusal:
                 AuditedChange("tls.reload", ANONYMOUS, "file").log(REFUSED if refusal else OK)
             self._refusal = refusal and f"{refusal}; the previous certificates remain in use"
+        # An error is logged once, and not at every look.
         logged, self._logged = self._logged, self.error
         if self._logged not in ("", logged):
             log.error("%s", self._logged)
@@ -169,7 +180,7 @@ class Certificates:
             check()
 
     async def _renew(self) -> str:
-        """Take the present files, or return why not."""
+        """Load the files, and use them for new connections.  Returns why they are refused, or "" if they are in use."""
         try:
             context, http2_context, validities, crls, ca_keys = await asyncio.to_thread(_load_both, *self._files)
         except ConfigError as error:
@@ -203,7 +214,8 @@ def _load_both(
     """
     context, validities, crls, ca_keys = _load(cert, key, client_ca)
     http2_context, *_ = _load(cert, key, client_ca)
-    context.set_alpn_protocols(["http/1.1", "h2"])  # a server without the extra `grpc` says so by HTTP/2
+    # "h2" is offered even if the extra `grpc` is not installed, because a gRPC client can only be told so over HTTP/2.
+    context.set_alpn_protocols(["http/1.1", "h2"])
     http2_context.set_alpn_protocols(["h2", "http/1.1"])
     return context, http2_context, validities, crls, ca_keys
 
@@ -217,7 +229,8 @@ def _load(
     context.set_ciphers("@SECLEVEL=2:ECDHE+AESGCM:ECDHE+CHACHA20")
     context.options |= ssl.OP_NO_RENEGOTIATION
     with _reading("--tls-cert", cert, _CERTIFICATE) as pem:
-        # Below, OpenSSL would not say which of two files is damaged.
+        # `load_cert_chain` below reads the certificate and the key, and would not say which of them is damaged.  So a
+        # throwaway context first reads the certificate alone.
         ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_verify_locations(cert)
         own, *chain = certificates_in(pem)
     validities = [Validity(f"--tls-cert {cert}", own.begins, own.expires), *_ca_validities(chain, f"--tls-cert {cert}")]
@@ -249,6 +262,7 @@ def _load(
         context.verify_mode = ssl.CERT_REQUIRED
         # As in etcd, an intermediate CA can be trusted without its root.
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+        # With this flag, OpenSSL refuses a client whose issuer has no CRL.  So it is set only if the file has a CRL.
         if context.cert_store_stats()["crl"]:
             context.verify_flags |= ssl.VERIFY_CRL_CHECK_LEAF
     return context, validities, crls, {ca.key for ca in cas}
@@ -261,12 +275,15 @@ def _ca_validities(cas: list[Certificate], file: str) -> list[Validity]:
 
 
 def _preference(one: Certificate | Crl) -> tuple[bool, datetime, datetime]:
-    """A sort key that prefers the newest valid version."""
+    """A sort key by which the newest version that is valid now comes last, and so wins in a dict."""
     return one.begins <= datetime.now(UTC) <= one.expires, one.begins, one.expires
 
 
 def _can_shake_hands(context: ssl.SSLContext) -> bool:
-    """Whether it answers an ordinary client's hello.  OpenSSL loads keys that TLS has no signature scheme for."""
+    """Whether a context can answer an ordinary client's hello.
+
+    OpenSSL also loads keys for which TLS has no signature scheme, and every handshake would then fail.
+    """
     hello = ssl.MemoryBIO()
     client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).wrap_bio(ssl.MemoryBIO(), hello)
     try:

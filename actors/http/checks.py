@@ -7,7 +7,8 @@ Without tokens, the server's own user may use the API.  A web page could do so t
 1. By a name whose address changes to 127.0.0.1 once the page is loaded (DNS rebinding).  The browser still sends that
    name as the Host, so a server on a loopback address answers to loopback names alone, and to those of --http-host.
 2. By requests that a browser sends for any page without asking the server first.  The page cannot read the answer, but
-   a write would be done.  Browsers say which site such a request comes from, and no page can change that.
+   a write would be done.  Browsers say in the headers which site a request comes from, and no page can change that.  So
+   the server refuses the requests of other sites.
 """
 
 from __future__ import annotations
@@ -27,7 +28,8 @@ from transport.telemetry.logs import logger
 from transport.util.text import shortened
 
 _is_loopback = cache(is_loopback)
-"""For the server's own hosts: parsing an address costs more than all other checks."""
+"""Parsing an address costs more than all other checks.  This cache is only for the server's own host, because clients
+could fill it with any number of names."""
 
 
 class ApiError(Exception):
@@ -62,7 +64,8 @@ def check_request(request: RequestHead, bound: Address, names: Collection[str] |
     does not suggest that option.
     """
     host = _host(request.headers.get("Host", ""))
-    # This refuses DNS rebinding.  The usual Host is the bound one, so that cheap comparison comes first.
+    # This refuses DNS rebinding: the server listens on loopback, but the Host is neither a loopback name nor one of its
+    # own.  The usual Host is exactly the bound one, so that cheap comparison comes first.
     if (
         host
         and host != bound.host
@@ -85,6 +88,7 @@ def check_request(request: RequestHead, bound: Address, names: Collection[str] |
             "from its own page",
         )
     target = request.raw_path
+    # aiohttp is lenient about bad escapes, so a mistyped URL could silently name another key than the client meant.
     if target.isascii() and "%" not in target:
         return
     try:
@@ -106,7 +110,7 @@ def _is_of_another_site(request: RequestHead, names: Collection[str]) -> bool:
     # Browsers send Sec-Fetch-Site only over TLS and to loopback names.  Elsewhere, Origin is the only sign.
     origin = request.headers.get("Origin")
     if origin is None:
-        return False
+        return False  # Programs send no Origin, and browsers send it with every write.
     name = origin.lower().partition("://")[2]
     return name != request.headers.get("Host", "").lower() and name not in names
 
@@ -114,8 +118,8 @@ def _is_of_another_site(request: RequestHead, names: Collection[str]) -> bool:
 def as_one_line(record: logging.LogRecord) -> bool:
     """A log filter: a malformed request is the client's error, and gets one line without a traceback.
 
-    The line has the kind of the error alone: aiohttp's reason quotes the request, which may have a token or a value in
-    it.  Connections that end in the middle of a request or an answer are not logged.
+    The line names only the class of the error, because aiohttp's reason quotes the request, which may contain a token
+    or a value.  Connections that end in the middle of a request or an answer are not logged.
     """
     error = record.exc_info[1] if record.exc_info else None
     if isinstance(error, ConnectionError):
@@ -136,6 +140,8 @@ def _host(header: str) -> str:
     """The host of a Host header, without the port, brackets and a final dot; "" when there is none."""
     host = header.strip().lower()
     if host.startswith("["):
+        # This is an IPv6 address, as in [::1]:80.  If anything but a port follows, the header is returned whole, so
+        # that it matches no name of the server.
         literal, _, port = host[1:].partition("]")
         return literal if port[:1] in ("", ":") else host
     return host.partition(":")[0].rstrip(".")

@@ -1,8 +1,10 @@
 """Writes a server's metrics as Prometheus' text, and counts the requests that a port has answered.
 
 The handlers of /metrics, at the HTTP port and at that of etcd's API, get most of their `Samples` from the gateway
-actor.  They add those of their own `HttpCounts`, and pass all to `exposition`.  actors/gateway/operations/metrics.py
-defines the metrics, and shows what samples look like.
+actor.  They add those of their own `HttpCounts`, and pass all to `exposition`.
+
+`Samples` maps a metric's name to pairs of label values and a number, as in `{"http_requests": [(["/v1/kv", "2xx"],
+7)]}`.  `DEFINITIONS` (actors/gateway/operations/metrics.py) has each metric's kind, help text and names of labels.
 """
 
 from __future__ import annotations
@@ -68,7 +70,7 @@ def exposition(samples: Samples) -> bytes:
     """The samples of one scrape as text.  They have a registry of their own, so that scrapes share no state."""
     registry = CollectorRegistry()
     registry.register(_Scrape(samples))
-    ProcessCollector(registry=registry)
+    ProcessCollector(registry=registry)  # It registers itself, and adds the process's memory, time and open files.
     return generate_latest(registry)
 
 
@@ -84,6 +86,7 @@ class _Scrape(Collector):
             family = _FAMILIES[metric.kind](PREFIX + metric.name, metric.help, labels=metric.labels)
             for labels, value in self._samples.get(metric.name, ()):
                 if metric.kind == "histogram":
+                    # A histogram's value is a dict.  Each bucket counts all observations up to its limit.
                     buckets = [(str(limit), count) for limit, count in value["buckets"]]
                     family.add_metric(labels, [*buckets, ("+Inf", value["count"])], value["sum_s"])
                 else:

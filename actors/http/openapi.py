@@ -1,7 +1,9 @@
 """The HTTP API as an OpenAPI 3.1 document, which is served at /v1/openapi.json.
 
 `SCHEMAS` describes the bodies, `PATHS` the operations, and `DOCUMENT` puts them together.  The small functions only
-build pieces of that JSON.
+build pieces of that JSON.  The pieces are plain dicts, so `schema | {...}` is a copy of a schema with further fields.
+An *operation* is OpenAPI's word for one method of one path.  The schema "Operation" is something else: a step of a
+transaction.
 
 This is more than documentation.  app.py refuses every query parameter that is not listed here, docs/reference/http.md
 is generated from the document, and tests compare the routes and their answers with it.
@@ -82,7 +84,10 @@ _ITEMS: Final = _object(
 
 
 def _page(of: Json, **more: Json) -> Json:
-    """A page of a list under /v1/replicated, with the starts of the pages before and after it."""
+    """A page of a list under /v1/replicated, with the starts of the pages before and after it.
+
+    of: the schema of an item.  more: further properties of the page.
+    """
     around = _all(_STRING_OR_NULL, "previous", "next")
     return _object({"items": _list(of), **around, "revision": _REVISION, **more}, is_open=True)
 
@@ -176,6 +181,7 @@ SCHEMAS: Final[Json] = {
         },
         is_open=True,
     ),
+    # The answer of /v1/members?why=NAME: one member, and how it got its status.
     "Story": _object({"member": _ref("Member"), "why": _list({"type": "object"})}),
     "Peer": _object(
         {
@@ -210,7 +216,7 @@ SCHEMAS: Final[Json] = {
             **_all(_BOOLEAN, "healthy", "ready"),
             "checks": _list(_object({"name": _STRING, "ok": _BOOLEAN, "detail": _STRING})),
         },
-        # A closed server leaves these out for a caller without a token.
+        # These are left out for a caller who may use only /health and /ready.
         {
             "node": _STRING,
             "verdict": {"enum": ["healthy", "not ready", "unhealthy"], "description": "As `quorate health` gives it."},
@@ -289,6 +295,7 @@ SCHEMAS: Final[Json] = {
         },
         is_open=True,
     ),
+    # The answer of the paths that promise no particular keys.
     "Report": {"type": "object"},
 }
 
@@ -323,7 +330,8 @@ _ERRORS: Final = {
     507: "Nothing was done, because the store has reached `--quota` or its memory budget.",
 }
 NO_METHOD: Final = (405, "The path does not support this method. The `Allow` header lists the supported methods.")
-"""The response to an unsupported method, which belongs to every path and to no operation."""
+"""The response to an unsupported method.  OpenAPI lists responses only under the methods that exist, so the document
+has no place for it.  The manual's table of statuses takes it from here."""
 
 
 def _parameter(name: str, schema: Json, text: str, place: str = "query") -> Json:
@@ -340,6 +348,7 @@ _IF: Final = _parameter(
     "revision", _COUNT, "Write only if the key has this revision. Use 0 to require that the key does not exist."
 )
 _TAGS: Final[Json] = _STRING | {"pattern": r'^(\*|(W/)?"[!#-~]*"(, ?(W/)?"[!#-~]*")*)$'}
+"""The value of If-Match or If-None-Match: `*`, or a list of ETags such as `"7", W/"9"`."""
 
 
 def _header(name: str, text: str) -> Json:
@@ -392,16 +401,19 @@ def _operation(
 ) -> Json:
     """One method of a path.  It also gets the parameter `timeout`, and the errors that any request may have.
 
-    content: that of its 200.  errors: its further statuses.  more: further fields of OpenAPI, such as `requestBody`.
+    content: the body of its 200, by media type.  errors: its further statuses, from `_ERRORS`.  more: further fields of
+    OpenAPI, such as `requestBody`.
     """
     failures: Json = {
         str(code): {"description": _ERRORS[code], "content": _json(_ref("Error"))}
         for code in sorted({400, 401, 403, 421, 500, 503, 504, *errors})
     }
+    # aiohttp itself answers what it cannot parse, in plain text.
     failures["400"]["content"] |= _TEXT
     return {
         "operationId": name,
         "summary": summary,
+        # app.py relies on `timeout` being the last one.
         "parameters": [*parameters, _TIMEOUT],
         "responses": {"200": {"description": "Done.", "content": content}, **failures},
         **more,
@@ -424,19 +436,26 @@ def _report(name: str, summary: str, schema: Json, *parameters: Json, errors: tu
 
 
 def _either(operation: Json, content: Json) -> Json:
-    """An operation that answers 503 with its report if a check fails."""
+    """A health check, whose 503 has either its report or, if there is no report, an ordinary error.
+
+    content: the report's media types besides JSON.
+    """
     either = {"description": "A check failed or did not respond.", "content": content | _json({"type": "object"})}
     return operation | {"responses": operation["responses"] | {"503": either}}
 
 
 def _browsing(name: str, summary: str, schema: str, prefix: str, *parameters: Json) -> Json:
-    """A path under /v1/replicated.  schema: the name of its answer's.  prefix: the description of that parameter."""
+    """A path under /v1/replicated.
+
+    schema: the name of the answer's schema.  prefix: the description of the parameter `prefix`, which all of them take.
+    """
     where = _parameter("prefix", _STRING | {"maxLength": KEY_BYTES_MAX}, prefix)
     summary += " The result comes from this server's own copy, and includes only what the caller may read."
     return _report(name, summary, _ref(schema), where, *parameters, errors=(404, 413, 429))
 
 
 _CLASS: Final = "`replicated/` (the default) for all classes, or the `prefix` of a single class."
+"""The description of `prefix` at the paths that take all classes or one."""
 _START: Final = _parameter(
     "start", _STRING, "Where to start. Pass the `next` of an earlier page or, with `reverse`, its `previous`."
 )
@@ -686,5 +705,6 @@ DOCUMENT: Final[Json] = {
             }
         },
     },
+    # The empty alternative means that a token is optional, because that depends on the server's settings.
     "security": [{}, {"token": []}],
 }

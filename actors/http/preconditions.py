@@ -8,6 +8,9 @@ the comparison and the write.
 A transaction needs all of its comparisons to hold, so it cannot say "one of these tags".  That condition is sent as its
 opposite.  For example, `If-Match: "3", "5"` becomes: if the revision is not 3 and not 5, read the key, and otherwise
 write it.
+
+A stale read returns a *weak* tag, such as `W/"3"`.  As the RFC demands, a weak tag counts for If-None-Match, but never
+satisfies If-Match.
 """
 
 from __future__ import annotations
@@ -29,6 +32,7 @@ ABSENT: Final = 0
 """The revision of a key that is not there."""
 
 _TAG: Final = re.compile(r'(W/)?"([\x21\x23-\x7e\x80-\U0010ffff]*)"')
+"""An entity tag.  Group 1 marks a weak one, and group 2 is its text, without quotes, spaces or control characters."""
 
 
 def tag_of(revision: int) -> str:
@@ -70,7 +74,10 @@ class Preconditions:
         return tags is not None and (tags.is_any or revision in tags.strong | tags.weak)
 
     def write(self, write: store.Put | store.Delete, revision: int | None) -> ConditionalWrite:
-        """The command that changes the key if the conditions hold.  revision: one that it must have as well."""
+        """The command that changes the key if the conditions hold.
+
+        revision: the parameter `?revision=`, which the key's revision must equal too, or None.
+        """
         # The conditions are reduced to two sets.  The key's revision must be in `wanted`, where None allows any, and
         # must not be in `unwanted`.  `*` is a condition on the revision ABSENT.
         wanted = None if revision is None else frozenset({revision})
@@ -86,6 +93,7 @@ class Preconditions:
         # The branch that does not write reads the key, so that the error can name its revision.
         key, look = write.key, store.Get(write.key)
         if wanted is None:
+            # Write if the revision is none of the unwanted ones.
             return ConditionalWrite(store.txn(_none_of(key, unwanted), [write], [look]), is_then=True)
         wanted -= unwanted
         if len(wanted) == 1:
@@ -93,6 +101,8 @@ class Preconditions:
             # would have no room for the longest key with the largest value.
             (only,) = wanted
             return ConditionalWrite(command_of(write, only), is_then=True)
+        # "One of these" is sent as its opposite.  If the conditions contradict each other, `wanted` is empty.  Then
+        # there are no comparisons that could fail, so the transaction only reads.
         return ConditionalWrite(store.txn(_none_of(key, wanted), [look], [write]), is_then=False)
 
 
@@ -107,12 +117,12 @@ class ConditionalWrite:
     is_then: bool
 
     def outcome(self, result: store.Changed | store.Answered | store.Failed) -> tuple[bool, int]:
-        """Whether it has written, and the revision of the change; if it has not, the key's present revision."""
+        """Return (True, the revision of the write), or else (False, the revision that the key has)."""
         # Only a transaction is `Answered`.  A plain command has either changed the key or met a conflict.
         if not isinstance(result, store.Answered):
             return isinstance(result, store.Changed), result.revision
         (done,) = result.results
-        if result.succeeded is not self.is_then:
+        if result.succeeded is not self.is_then:  # The branch that only reads the key has run.
             return False, done.revision if isinstance(done, store.Found) else ABSENT
         # A delete returns False if the key did not exist.
         return (False, ABSENT) if done is False else (True, result.revision)

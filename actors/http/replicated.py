@@ -6,7 +6,9 @@ fields of an instance, and 4 the rows of a table or the ready items of a queue. 
 under `replicated/CLASS/INSTANCE/~queue/FIELD/STATE/`.
 
 The handlers send a `Browse` query to this server's own copy of the store.  Its `within` has the prefixes that the
-caller may read, and the store hides all other keys.
+caller may read, and the store hides all other keys.  The answer is a `Catalog`, which is one page of rows or of
+*groups*.  A group stands for all keys of a class, an instance or a field, and has their number and one of them,
+`first`.  Only /v1/replicated/queues takes its figures from a count in the background instead (backlog.py).
 
 A server does not have the classes' code, so the type of a table's keys is guessed from their spelling
 (storage/kv/messages/row_keys.py).  For example, the stored key `00000000000000000042#a%20b` is shown as `(42, "a b")`.
@@ -83,7 +85,8 @@ class ReplicatedApi:
     async def _place_of(self, request: web.Request, prefix: str, within: list[str]) -> str:
         """Where the page for `find` starts: at exactly that name if it exists, or else at the names that begin with it.
 
-        The exact name needs a look of its own, because `acme-2/` sorts before `acme/`.
+        The exact name needs a query of its own, because `acme-2/` sorts before `acme/`.  A page that starts at `acme`
+        could be full before it reaches the exact name.
         """
         start = prefix + stored_name(request.query["find"])
         page = await self._browse(Browse("names", prefix, within, f"{start}/"), request)
@@ -94,11 +97,13 @@ class ReplicatedApi:
         prefix, within = _scope(request, depths=(3,))
         page = await self._browse(Browse("fields", prefix, within, _start(request)), request)
         now = time.monotonic()
+        # The ages of a queue's items are estimated from the times at which each revision was seen.
         self._backlog.ages.note(page.revision, now)
         items: list[Json] = []
         queues: dict[str, QueueCounts] = {}
         for group in page.groups:
-            # A queue has a group for each state of its items, and any other field has one group.
+            # A queue has a group for each state of its items, whose `kind` is that state.  Any other field has one
+            # group, of the kind "value" or "table".
             if group.kind in QUEUE_STATES:
                 queues.setdefault(group.prefix, QueueCounts(group.prefix)).add([(group.kind, group.count)], group.first)
             elif group.first:
@@ -132,6 +137,7 @@ class ReplicatedApi:
             return json_response({"items": [], "total": 0, "age_s": None})
         items = [_queue(request, queue, self._backlog.waited_s(census, queue)) for queue in census.fullest]
         age_s = round(time.monotonic() - census.begun_at, 3)
+        # `within` has the prefix itself only if the caller may read everything under it.
         overall = self._overall(census) | {"is_partial": prefix not in within}
         return json_response({"items": items, "total": census.total, "age_s": age_s, "overall": overall})
 
@@ -143,6 +149,7 @@ class ReplicatedApi:
             "retried": census.retried,
             "oldest_s": self._backlog.waited_s(census, overall),
             "oldest_max_s": self._backlog.ages.at_most(overall.oldest, census.begun_at),
+            # `queue_of` finds the queue of an item that is stored under `~queue/`.  A ready item's key has the names.
             "oldest_in": _names(queue_of(overall.oldest.key) or overall.oldest.key) if overall.oldest else None,
         }
 
@@ -159,13 +166,16 @@ def _scope(request: web.Request, depths: tuple[int, ...]) -> tuple[str, list[str
         raise ApiError(400, Code.BAD_REQUEST, f"the prefix for this request must be {known}")
     # The errors of failed items are shown with them, but are stored under a prefix of their own.
     wanted = [prefix, prefix.removesuffix("failed/") + "errors/"] if _state(prefix) == "failed" else [prefix]
-    # If one prefix begins with the other, the longer one covers the keys that are under both.
+    # This is the intersection of the wanted and the readable keys.  Two prefixes share keys only if one begins with the
+    # other, and the longer one then covers exactly those.
     within = {
         max(one, allowed, key=len)
         for one in wanted
         for allowed in _readable_prefixes(request)
         if one.startswith(allowed) or allowed.startswith(one)
     }
+    # If nothing is left, `require` refuses a token, with its own message.  But the token of `quorate page` may read all
+    # keys, and there it is the key file that allows nothing.
     request[CALLER].require("read", within or [prefix])
     if not within:
         raise ApiError(403, "forbidden", f"this key file does not allow reading anything under {shortened(prefix)}")
@@ -173,12 +183,14 @@ def _scope(request: web.Request, depths: tuple[int, ...]) -> tuple[str, list[str
 
 
 def _readable_prefixes(request: web.Request) -> list[str]:
+    """The prefixes of the limited key file of `quorate page`, or else of the token, or else one for all keys."""
     grant = request[CALLER].grant()
     return request.app.get(KEY_FILE_PREFIXES, grant.prefixes if grant else [EVERY_KEY])
 
 
 def _state(prefix: str) -> str:
     """The state, such as "failed", in a prefix of a queue's items that are not ready; "" for any other prefix."""
+    # Such a prefix is `replicated/CLASS/INSTANCE/~queue/FIELD/STATE/`, whose seventh part is the empty one at its end.
     parts = prefix.split("/")
     return parts[5] if len(parts) == 7 and f"{parts[3]}/" == QUEUES else ""
 
@@ -194,8 +206,8 @@ def _around(page: Catalog) -> Json:
 
 def _names(key: str) -> Json:
     """The names in a queue's prefix, or in the key of a ready item."""
-    _, kind, instance, name, _ = key.split("/", 4)
-    return {"class": unquote(kind), "instance": unquote(instance), "name": name}
+    _, class_name, instance, field_name, _ = key.split("/", 4)
+    return {"class": unquote(class_name), "instance": unquote(instance), "name": field_name}
 
 
 def _queue(request: web.Request, queue: QueueCounts, oldest_s: float) -> Json:
@@ -215,6 +227,7 @@ def _rows(prefix: str, rows: list[CatalogRow]) -> list[Json]:
     now_ms = time.time() * 1000
     items = []
     for row, key in zip(rows, readable_keys([row.key[len(prefix) :] for row in rows]), strict=True):
+        # Only a failed item has a `failure`.  An item that is still being retried has its count in its key.
         error, attempts = row.failure or (None, 0)
         item = {
             "key": key,
@@ -262,13 +275,17 @@ def _readable_parts(parts: tuple[str, ...]) -> list[str]:
 
 
 def stored_key(typed: str, texts: list[str]) -> str:
-    """The spelling of a key that a person has typed, or of its first parts, in a table that has these keys."""
+    """The stored form of a key that a person has typed, or of the first parts of a tuple.
+
+    texts: some stored keys of the table, from which the type of its keys is guessed.
+    """
     if texts and all(map(_INT.fullmatch, texts)):
         return _stored_int(typed.strip())
     if not _are_tuples(texts):
         return str_text(typed)
     inner = typed.strip().removeprefix("(").removesuffix(")")
-    # Split at the commas, and remove the quotes and the backslashes that escape within them.
+    # Split at the commas, and remove the quotes and the backslashes that escape within them.  So `42, "a, b"` gives the
+    # parts `42` and `a, b`.  The pattern also matches the empty text at the end, which is no part.
     given = [
         re.sub(r'\\(["\\])', r"\1", found[1] or (found[2] or "").strip())
         for found in _TYPED_PART.finditer(inner)

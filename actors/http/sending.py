@@ -5,8 +5,10 @@ middleware `send_within_budget` does this for the handlers of /v1/.  If the budg
 it drops the answer, waits for room, and runs the handler again.
 
 The *budget* limits the memory that all clients together may occupy.  A response holds a reservation in it,
-`caller.answer`, until the client has read the response.  A client that stops reading is therefore dropped.  Watches
-(watch.py) and etcd's API use `ResponseWriter` and `respond` directly.
+`caller.answer`, until the client has read the response.  A client that stops reading is therefore dropped.  A
+reservation's `take` sets its size if there is room at once, and otherwise returns False, while its `wait` waits for the
+room.  Up to FREE_BYTES need no reservation.  Watches (watch.py) and etcd's API use `ResponseWriter` and `respond`
+directly.
 """
 
 from __future__ import annotations
@@ -38,8 +40,8 @@ _PARTS_PER_YIELD: Final = 16
 class ResponseWriter:
     """Writes a response, and lets the server drop its client if that reads nothing.
 
-    `Caller.send` does the watching.  It calls `taken` now and then, and `drop` if the value stays the same for too
-    long.
+    Each write is awaited through `Caller.send`, which watches the client meanwhile.  It calls this object's `taken` now
+    and then, and its `drop` if the value stays the same for too long.
     """
 
     def __init__(self, request: web.BaseRequest, caller: Caller, response: web.StreamResponse) -> None:
@@ -53,7 +55,10 @@ class ResponseWriter:
         await self._caller.send(self, self._write(data))
 
     async def write_chunk(self, data: bytes) -> None:
-        """Like `write`, but as one chunk of HTTP.  The connection keeps a copy of what it cannot send yet."""
+        """Like `write`, but as one chunk of HTTP's chunked encoding, as etcd's JSON streams send each line.
+
+        The data is not split, so the connection keeps a copy of all that it cannot send yet.
+        """
         await self._response.prepare(self._request)
         await self._caller.send(self, self._response.write(data))
 
@@ -62,12 +67,16 @@ class ResponseWriter:
         return self._request.transport is None
 
     def taken(self) -> object:
-        """A value that changes while the client reads.  On a slow link one part may take long."""
+        """A value that changes while the client reads.
+
+        Where possible, it is the number of bytes that the client's TCP has acknowledged.  Counting the parts is too
+        coarse, because on a slow link a single part may take so long that the client would seem to have stopped.
+        """
         transport = self._request.transport
         if not transport:
             return 0
         acknowledged = bytes_moved(transport.get_extra_info("socket").fileno())[0]
-        # If the kernel does not count bytes, the only sign is that it takes more of them.
+        # That is 0 if the kernel does not count them.  The only sign is then that bytes leave this process's buffer.
         return acknowledged or (self._parts, transport.get_write_buffer_size())
 
     def drop(self) -> str:
@@ -92,7 +101,7 @@ async def respond(
     response = web.StreamResponse(headers=headers)
     output = ResponseWriter(request, caller, response)
     try:
-        # aiohttp notices a lost connection again when the handler returns.
+        # A lost connection needs no error here, because aiohttp notices it again when the handler returns.
         with suppress(ConnectionError):
             if isinstance(body, bytes):
                 response.content_length = len(body)
@@ -135,10 +144,13 @@ async def send_within_budget(request: web.Request, handler: Handler) -> web.Stre
         if response.status != web.HTTPOk.status_code or request.method == "HEAD":
             return response
         caller, size = request[CALLER], len(body)
-        # A transaction has reserved its answer itself.
+        # Apart from a GET, only a transaction can have a much larger answer.  It must not run twice, so its handler has
+        # reserved the room itself.
         if request.method != "GET" or caller.answer.take(size):
+            # An answer of one part is left to aiohttp, which sends it in one write.
             return response if size <= PART_BYTES else await respond(request, caller, response.headers, body)
-        # The answer must not stay in memory during the wait.  A GET changes nothing, so it can run again.
+        # The answer must not stay in memory during the wait.  A GET changes nothing, so it can run again, and
+        # the next round's `take` finds the room reserved.
         del response, body
         await reserve(caller.answer, size)
         if request.transport is None:

@@ -9,7 +9,13 @@ be counted.  It takes 256 KiB for each connection, hides unsent bytes from the l
 client why it is refused.
 
 Here the API gets a connection at once, and hears nothing until the handshake is done.  So its limits and time-outs for
-silent connections hold for handshakes too.
+silent connections hold for handshakes too.  A connection goes through these phases:
+
+1. During the handshake, each arrival of bytes starts a *step* of OpenSSL in a thread.  The socket is not read until
+   `_stepped` has the result.
+2. After a good handshake, `_is_established` is set.  Records are now decrypted and encrypted on the event loop.
+3. After a failed one, `_is_refused` is set instead.  The connection ignores all input until the client closes it, or
+   until the API does so because it is silent.
 """
 
 from __future__ import annotations
@@ -27,7 +33,7 @@ _RECORD_BYTES: Final = 16 << 10
 """The most plain bytes in one record of TLS."""
 _REPLY_BYTES_MAX: Final = 2 << 10
 """How many bytes of OpenSSL's own replies may wait for a client that does not read.  That is enough for 75 KeyUpdates,
-the messages with which a client asks for new keys."""
+the messages with which a client asks for new keys.  Without a limit, such requests could fill the server's memory."""
 _NOT_TLS: Final = b"HTTP/1.0 400 Bad Request\r\nContent-Type: text/plain\r\n\r\nthis port speaks TLS: use https://\n"
 
 
@@ -54,6 +60,7 @@ class TlsConnection(asyncio.BufferedProtocol, asyncio.Transport):
         self._client: Admitted | None = None
         """The client's certificate, if the handshake is done and it has shown one."""
         self._extra: dict[str, object] = {"sslcontext": self._context}
+        """What `get_extra_info` adds to the socket's answers.  By "sslcontext", aiohttp knows that this is HTTPS."""
         self._reply_bytes = 0
         """The bytes of OpenSSL's own replies since the socket last had nothing waiting."""
         self._step: asyncio.Future[None] | None = None
@@ -96,8 +103,8 @@ class TlsConnection(asyncio.BufferedProtocol, asyncio.Transport):
             self._step.cancel()
         self._certificates.checks.discard(self._check)
         self._protocol.connection_lost(exc)
-        # Free these at once.  The garbage collector does not know how large they are, and `Admission` may keep a closed
-        # connection.
+        # Free these at once.  The garbage collector does not know how large OpenSSL's objects are, and the port's
+        # count of connections (actor.py) may refer to this one long after it is closed.
         del self._tls, self._incoming, self._outgoing, self._buffer, self._protocol, self._step
 
     # --- what the API calls -------------------------------------------------------------------------------------------
@@ -105,7 +112,7 @@ class TlsConnection(asyncio.BufferedProtocol, asyncio.Transport):
     def write(self, data: bytes | bytearray | memoryview[Any]) -> None:
         if self._is_established and not self._socket.is_closing():
             plain, records = memoryview(data), []
-            # Record by record, since OpenSSL's buffer never shrinks.
+            # Each record is taken out before the next is made, because `_outgoing` never shrinks once it has grown.
             for start in range(0, len(plain), _RECORD_BYTES):
                 self._tls.write(plain[start : start + _RECORD_BYTES])
                 records.append(self._outgoing.read())
@@ -113,7 +120,8 @@ class TlsConnection(asyncio.BufferedProtocol, asyncio.Transport):
 
     def close(self) -> None:
         if self._is_established and not self._socket.is_closing():
-            with suppress(ssl.SSLError):  # the client's close_notify is not waited for
+            # `unwrap` makes TLS's closing message, and then raises because the client's has not come, which is fine.
+            with suppress(ssl.SSLError):
                 self._tls.unwrap()
             self._socket.write(self._outgoing.read())
         self._socket.close()
@@ -143,7 +151,7 @@ class TlsConnection(asyncio.BufferedProtocol, asyncio.Transport):
     def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
         self._protocol = cast("asyncio.Protocol", protocol)
 
-    # ------------------------------------------------------------------------------------------------------------------
+    # --- the handshake and the records --------------------------------------------------------------------------------
 
     def _stepped(self, step: asyncio.Future[None]) -> None:
         """Go on after a step of the handshake, which is now complete, needs more bytes, or has failed."""
@@ -157,6 +165,7 @@ class TlsConnection(asyncio.BufferedProtocol, asyncio.Transport):
         if error is None:
             self._establish()
             return
+        # OpenSSL has left its next message for the client, or the alert that says why the handshake has failed.
         self._socket.write(self._outgoing.read())
         if not isinstance(error, ssl.SSLWantReadError):
             self._refuse(reason_of(error))
@@ -171,7 +180,7 @@ class TlsConnection(asyncio.BufferedProtocol, asyncio.Transport):
         if self._client is not None:
             self._certificates.checks.add(self._check)
             if self._certificates.names_tokens:
-                # With --tls-client-names, `Caller` takes the common name for the name of a token.
+                # With --tls-client-names, a client gets the rights of the token that is named like its certificate.
                 subject = cast("dict[str, Any]", self._tls.getpeercert())["subject"]
                 self._extra["token_name"] = dict(pair for part in subject for pair in part).get("commonName")
         self._socket.write(self._outgoing.read())
@@ -180,7 +189,10 @@ class TlsConnection(asyncio.BufferedProtocol, asyncio.Transport):
         self._decrypt()
 
     def _check(self) -> None:
-        """End the connection if the client's certificate is no longer valid.  `close` would wait for a slow reader."""
+        """End the connection if the client's certificate is no longer valid.  `Certificates` calls this every second.
+
+        It aborts the connection, because `close` would wait for a slow reader.
+        """
         if self._client and (error := self._certificates.client_error(self._client, self._context)):
             request_log.warning("closed the TLS connection from %s: %s", self._host(), error)
             self.abort()
@@ -193,8 +205,8 @@ class TlsConnection(asyncio.BufferedProtocol, asyncio.Transport):
         """Log a failed handshake, and ignore whatever else the client sends."""
         self._is_refused = True
         request_log.warning("the TLS handshake with %s has failed: %s", self._host(), reason)
-        # Only the sending side is closed.  Closing a socket with unread bytes would make the client's system drop the
-        # reason.
+        # Only the sending side is closed.  Closing a socket with unread bytes resets the connection, and the client's
+        # system would then drop the alert or the text that has just been sent to it.
         with suppress(OSError):
             self._socket.write_eof()
 
@@ -206,9 +218,11 @@ class TlsConnection(asyncio.BufferedProtocol, asyncio.Transport):
             while record := self._tls.read(_RECORD_BYTES):
                 records.append(record)
         except ssl.SSLWantReadError:
+            # This is the usual end of the loop.  Rarely, OpenSSL has also made a reply of its own, and then `_reply`
+            # decides whether the connection goes on.
             has_ended = bool(self._outgoing.pending) and not self._reply()
         except ssl.SSLError:
-            records.clear()  # nothing can be answered any more
+            records.clear()  # The connection is broken, so the requests in these records could get no answer.
         if records:
             self._protocol.data_received(b"".join(records))
         if has_ended:

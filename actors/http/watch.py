@@ -9,9 +9,9 @@ The id of each event is its revision, so a browser that connects again goes on w
     event: bookmark     {"revision": N}: nothing happened up to there
     event: compacted    {"revision": N, "message"}: the store no longer knows what was asked for; the end
 
-A browser's EventSource shows no status to its page, and any but 200 ends it for good.  So it hears by the event that it
-asks for changes from too long ago, where programs get 410.  Where they get 503, its stream ends with the time after
-which it connects again.
+A browser's EventSource shows no status to its page, and gives up for good at any status but 200.  So it gets a 200
+where other clients get an error.  In place of a 410, it gets the event `compacted`.  In place of a 503 or 504, it gets
+an empty stream that tells it when to connect again.
 """
 
 from __future__ import annotations
@@ -50,12 +50,14 @@ def is_event_source(request: web.Request) -> bool:
 
 def ended_stream(reason: str) -> web.Response:
     """A stream without events, after which an EventSource connects again."""
-    # Without the empty line that would end an event: simple readers expect data in each.
+    # The reason is a comment, which begins with a colon.  No empty line follows, because that would end an event, and
+    # simple readers expect data in each event.
     return web.Response(body=f"retry: {_RETRY_MS}\n: {on_one_line(reason)}\n".encode(), headers=_HEADERS)
 
 
 Ask = Callable[[bytes, float], Awaitable[KvResult]]
-"""Asks this server a watch query, which may wait for the given seconds."""
+"""Asks this server a watch query, which may wait for the given seconds.  The result is `Changes`, which are empty if
+the time has run out, or `Failed` if the store no longer has the changes."""
 
 
 class WatchStream:
@@ -84,12 +86,14 @@ class WatchStream:
         # If this server fails to answer, the stream ends, and the client connects again, perhaps to another server.
         with suppress(ApiError, ConnectionError):
             while isinstance(answer, Changes) and not output.is_closed():
-                # Encoding takes long, so it begins only if there is room for the values at least.
+                # Room is taken twice: for an estimate before the slow encoding, and for the exact size after it.
+                # `take` never waits, and `events` is empty if the first one has failed.
                 size = max(size, sum(_CHANGE_BYTES + len(change.value or b"") for change in answer.changes))
                 events, revision = _events(answer) if room.take(size) else b"", answer.revision
                 del answer
                 if not events or not room.take(size := len(events)):
-                    # The changes are read again later: a thousand streams would keep a thousand answers in memory.
+                    # The changes are dropped during the wait for room, and are read again after it.  Otherwise a
+                    # thousand waiting streams would keep a thousand answers in memory.
                     del events
                     await reserve(room, size)
                     if output.is_closed():

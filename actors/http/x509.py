@@ -7,6 +7,13 @@ package, an upgrade could lock out clients whose certificates are valid.
 certificates.py uses these fields to report expiry, and to check open connections against a *CRL*, which is a list of
 revoked certificates.  Both are encoded in DER, where each *element* is a tag, a length and the content.  The content of
 a sequence is more elements.  PEM is DER in base64, between lines such as `-----BEGIN CERTIFICATE-----`.
+
+A certificate or a CRL is a sequence whose first element holds the signed fields.  Brackets mark the optional ones:
+
+    certificate: [version], serial number, algorithm, issuer, (begins, expires), subject, public key, ...
+    CRL:         [version], algorithm, issuer, begins, [next update], [entries], ...
+
+Each entry of a CRL begins with the serial number of a revoked certificate.
 """
 
 from __future__ import annotations
@@ -21,7 +28,7 @@ NEVER: Final = datetime(9999, 1, 1, tzinfo=UTC)
 """The expiry of a CRL that names no next update."""
 
 _INTEGER, _UTC_TIME, _GENERALIZED_TIME, _SEQUENCE, _VERSION = 0x02, 0x17, 0x18, 0x30, 0xA0
-"""Tags of DER.  The last one marks the version field of a certificate."""
+"""Tags of DER.  The last one marks the version field of a certificate, while a CRL's version is a plain integer."""
 _LONG_FORM: Final = 0x80
 """If the first byte of a length has this bit, its other bits say how many bytes follow with the real length."""
 
@@ -64,7 +71,6 @@ def crls_in(pem: bytes) -> list[Crl]:
 
 def certificate_of(der: bytes) -> Certificate:
     """Decode one certificate.  Raises ValueError."""
-    # The skipped field is the algorithm of the signature, here and in a CRL.
     serial, _, issuer, validity, subject, key, *_ = _signed_fields(der, version_tag=_VERSION)
     begins, expires = map(_time, _elements(validity.content))
     return Certificate(_integer(serial), _name(issuer), begins, expires, _name(subject), key.content)
@@ -112,6 +118,7 @@ def _integer(element: _Element) -> int:
 
 def _name(element: _Element) -> str:
     """The values of a name, joined by slashes.  Case and spacing are normalized, because OpenSSL ignores them too."""
+    # A name is a sequence of sets, and each set holds pairs of a type, such as the common name, and a value.
     pairs = [_elements(pair.content) for part in _elements(element.content) for pair in _elements(part.content)]
     return b"/".join(b" ".join(value.content.lower().split()) for _, value in pairs).decode(errors="replace")
 
@@ -121,4 +128,5 @@ def _time(element: _Element) -> datetime:
     if element.tag == _UTC_TIME:
         # This form has a year of two digits, which stands for 1950 to 2049.
         text = ("19" if text >= "50" else "20") + text
+    # The text is now like 20300131235959Z, which lacks only the T of ISO 8601.
     return datetime.fromisoformat(f"{text[:8]}T{text[8:]}").astimezone(UTC)

@@ -1,16 +1,20 @@
 """The keys actor: it takes this server through rotations of the cluster key, and helps members that missed a stage.
 
-`keys rotate` drives a rotation member by member (rotation.py), through any server, which passes each step on.  A step
-is a ring of keys (transport/keys.py), offered over the encrypted links between servers.  The member takes the ring that
-is further, the offered one or its own.  It writes that to its disk, answers, and only then has its sockets use it.
+A *ring* (transport/keys.py) is the keys that a server holds, with the *stage* of their rotation.  The stage is
+"installed" while the server also accepts the new key, "using" once it dials with the new key, and "settled" when it has
+only one key.  A ring also remembers the fingerprints of the `retired` keys, which earlier rotations have replaced.
+
+`keys rotate` drives a rotation member by member (rotation.py).  It sends each `KeysStep` to any server, which makes the
+ring of that stage, and offers it to the member over the encrypted links.  The member keeps whichever ring is further
+along, the offered one or its own, so a late or repeated offer does no harm.  It writes that ring to its disk, answers,
+and only then has its sockets use it, because that cuts their connections.
 
 A member that was down is offered the ring of each server that sees it come back.  It can connect with either key until
 `keys rotate --finish`: all servers accept both, and dial with the other key where the used one is refused
 (transport/links/dialer.py).
 
-A ring's *stage* is "installed" while it also accepts the new key, "using" once it dials with the new key, and "settled"
-when it has only one key. The shared `Keyring` has the `ring` that is on the disk, and the ring that is `applied` to the
-sockets. The actor also answers `keys list`.
+The shared `Keyring` has the `ring` that is on the disk, which this actor sets, and the ring that is `applied` to the
+sockets, which the links actor sets.  This actor also answers `keys list`.
 """
 
 from __future__ import annotations
@@ -38,16 +42,17 @@ from transport.telemetry.logs import logger
 from transport.wire import ErrorReply, Json
 
 APPLY_AFTER_S: Final = 0.05
-"""From the write of a ring to its use, which cuts connections: the answers have to leave before."""
+"""The delay between writing a ring and using it.  Using it cuts connections, so the answers have to leave first."""
 
 RETRY_S: Final = 1.0
 ATTEMPTS_MAX: Final = 60
-"""How often a member that does not answer is asked; then not before it comes back again."""
+"""How often a member that has come back is asked for its keys.  After that, gossip has to report it anew."""
 
 ASK_TIMEOUT_S: Final = 2.0
 DISK_TIMEOUT_S: Final = 5.0
 SHARE: Final = 0.8
-"""The part of an operator's time that a question to another server may take."""
+"""The share of an operator's timeout that a question to another server may take.  The rest leaves time to report that
+the server is silent."""
 
 _LIVE: Final = frozenset({"alive", "suspect"})
 
@@ -82,7 +87,7 @@ class KeyringActor(Actor):
 
     @handles(KeysOffer)
     async def on_offer(self, msg: KeysOffer, sender: Sender) -> KeysReport | ErrorReply:
-        """Take another server's ring, if that follows this one's."""
+        """Take another server's ring if it is further along than this server's, and answer with the keys held then."""
         # One at a time, since the second offer has to be compared with the ring that the first one leaves.
         async with self._lock:
             try:
@@ -92,7 +97,10 @@ class KeyringActor(Actor):
         return self._report()
 
     async def _join(self, offered: Ring) -> None:
-        """Store the further of this server's ring and the offered one. Raises QuorateError if that is not possible."""
+        """Store whichever is further along, this server's ring or the offered one.
+
+        Raises QuorateError if the rings belong to different rotations, or if the disk fails.
+        """
         if self._keyring.ring is None:
             raise RefusedError("this server runs without a key: start it with --key FILE")
         joined = self._keyring.ring.joined(offered)
@@ -124,14 +132,16 @@ class KeyringActor(Actor):
     def on_member_changed(self, msg: MemberChanged, sender: Sender) -> None:
         """Help a member that comes back, if there is a stage to miss."""
         member, ring = msg.member, self._keyring.ring
+        # Any news makes earlier help obsolete, because the member may have failed again or moved.
         if member.id in self._helping:
             self._helping.pop(member.id).cancel()
+        # A rotation is under way, or an earlier one has retired a key.
         is_rotated = ring is not None and (ring.stage is not RotationStage.SETTLED or bool(ring.retired))
         if member.id != self._server_id and member.status == "alive" and is_rotated:
             self._helping[member.id] = self.context.spawn(self._catch_up(member.address), name="catch up")
 
     async def _catch_up(self, address: str) -> None:
-        """Offer this server's ring to the one at `address`, if it lacks that, as soon as it answers."""
+        """As soon as the member at `address` answers, offer it this server's ring, unless it has the same keys."""
         for _ in range(ATTEMPTS_MAX):
             await asyncio.sleep(RETRY_S)
             ring = self._keyring.ring
@@ -141,9 +151,9 @@ class KeyringActor(Actor):
                 report: KeysReport = await other.ask(KeysRequest(), timeout_s=ASK_TIMEOUT_S)
                 if (report.stage, report.holds) != (ring.stage.value, [key.fingerprint for key in ring.accepted]):
                     await other.ask(KeysOffer(encode_ring(ring)), timeout_s=ASK_TIMEOUT_S)
-            except RemoteError as error:
+            except RemoteError as error:  # The member has refused, so asking again would not help.
                 _log.warning("%s refuses the keys of this server: %s", address, error.text)
-            except AskError:
+            except AskError:  # It has not answered.
                 continue
             return
 
@@ -182,7 +192,7 @@ class KeyringActor(Actor):
         A dead server counts as alive for a while, and this one may have been started at its address meanwhile.
         """
         other = self.context.ref(self.context.name, address)
-        if other.address is None:
+        if other.address is None:  # A ref to an actor of this server has no address.
             raise AskError(f"the server is gone: {address} is now this server's own address")
         return other
 
@@ -196,6 +206,11 @@ class KeyringActor(Actor):
 
     @handles(KeysStep)
     async def on_step(self, msg: KeysStep, sender: Sender) -> Json:
+        """Take a member to a stage, and answer with its keys or with a refusal, which ends the operator's rotation.
+
+        A member that does not answer has not refused.  That AskError is not caught here, so this actor is restarted,
+        and the command gets an error after which it tries again.
+        """
         try:
             report = await self._step(msg)
         except (QuorateError, RemoteError) as error:
@@ -207,6 +222,8 @@ class KeyringActor(Actor):
         ring = self._keyring.ring
         if ring is None:
             raise RefusedError("this cluster runs without a key: start its servers with --key FILE")
+        # Commands connect with the clients' key, which must not be enough to change keys.  The proof is an HMAC of this
+        # step, made with the servers' secret.
         if not self._keyring.is_proven(msg.proof, msg.member, msg.stage, msg.new):
             raise RefusedError("you need the cluster key to rotate it: pass its file with --key")
         if msg.stage not in set(RotationStage):

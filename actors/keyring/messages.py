@@ -1,6 +1,11 @@
 """The messages about keys, between servers and from the gateway.
 
-Fingerprints may be shown.  Fields that hold a key are left out of `repr`.
+A *ring* is the keys that a server holds, with the stage of their rotation (actor.py).  A *fingerprint* is a short hash
+that names a key, and is safe to show.  The messages that hold a secret are attrs classes, which can leave a field out
+of `repr`, because a Struct would print it.
+
+An `urgent` message does not wait behind others.  With `retry=False`, a message whose handler has crashed is not handed
+to the restarted actor.  An `owed` message gets into a full mailbox too.
 """
 
 from __future__ import annotations
@@ -21,8 +26,8 @@ class KeysRequest(msgspec.Struct, frozen=True):
 class KeysReport(msgspec.Struct, frozen=True):
     """The keys of a server, by fingerprint; empty for a server without any.
 
-    stage: settled, installed or using (transport/keys.py).
-    holds: the keys that the server accepts; it uses the first one.
+    stage: "installed" while it accepts a new key too, "using" once it dials with that key, "settled" with one key.
+    holds: the keys that the server accepts.  It dials with the first one.
     retired: the keys that it does not accept any more.
     applied: whether its sockets use these keys already.
     """
@@ -36,7 +41,10 @@ class KeysReport(msgspec.Struct, frozen=True):
 @message("keys.offer", urgent=True, retry=False)
 @frozen
 class KeysOffer:
-    """Offers the sender's keys; answered with `KeysReport` once the receiver has them on its disk."""
+    """Offers an encoded ring, secrets included.
+
+    The receiver keeps its own ring if that is further along.  It answers with `KeysReport` once the result is on disk.
+    """
 
     ring: bytes = field(repr=False)
 
@@ -53,9 +61,10 @@ class KeysList(msgspec.Struct, frozen=True):
 class KeysStep:
     """Takes one member to the next stage of a rotation, for an operator; answered with Json.
 
-    member: its id.
+    member: the id of that member.
+    stage: the stage that it is to reach.
     new: the text of the new key file.
-    proof: of holding the server key, from `proof_of`.
+    proof: an HMAC of these three fields, which shows that the operator has the cluster key and not only a client's.
     """
 
     member: str
@@ -67,7 +76,7 @@ class KeysStep:
 
 @message("links.use_ring", urgent=True, owed=True)
 class UseRing(msgspec.Struct, frozen=True):
-    """Tells the links actor that the server's keys have changed."""
+    """Tells the links actor that the server's keys have changed.  It finds the new ones in the shared `Keyring`."""
 
 
 def report_of(ring: Ring | None, *, applied: bool) -> KeysReport:

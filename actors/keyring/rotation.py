@@ -1,14 +1,17 @@
 """The order of a rotation of the cluster key: which member takes which step next.
 
-1. A member takes three steps (transport/keys.py): it accepts the new key, too; it dials with it; it forgets the old
-   one.
-2. No member takes a step before all that are up have taken the one before.  So each connection is accepted.
-3. One member takes a step at a time, since that cuts its connections.
-4. Members that are down are passed over, and catch up when they come back (actor.py).  The last step is refused while
-   one is down, which may have the old key only, unless it is forced.
-5. All state is the members' own: an interrupted rotation is started again, and goes on where they are.
+1. A member takes three steps, and each leads to a *stage*.  First it accepts the new key too ("installed"), then it
+   dials with the new key ("using"), and finally it forgets the old key ("settled").  `keys rotate` takes the first two
+   steps, and `keys rotate --finish` the last.
+2. No member takes a step before all live members have taken the previous one.  So nobody dials with a key that
+   another live member refuses.
+3. Only one member takes a step at a time, because a step cuts its connections.
+4. Members that are down are passed over, and catch up when they come back (actor.py).  Such a member may have only the
+   old key, so the last step is refused while one is down, unless the operator forces it.
+5. Only the members remember how far they are.  If a rotation is interrupted, you run it again, and it goes on there.
 
-The caller (commands/keys.py) asks `next` what to do, does it, and reports what came of it.
+This module does no I/O.  The caller (commands/keys.py) asks `next` what to do, does it, and reports what came of it.
+The actions alternate: list the members' keys, tell one member its step, wait briefly, and list the keys again.
 """
 
 from __future__ import annotations
@@ -24,7 +27,7 @@ PATIENCE_S: Final = 30.0
 """How long a rotation goes on while no member takes a step."""
 
 SETTLE_S: Final = 0.3
-"""Between two steps, for the connections of the first member to come back."""
+"""The pause after a member's step, in which its connections come back."""
 
 RETRY_S: Final = 0.5
 
@@ -56,7 +59,7 @@ class Wait(Struct, frozen=True):
 
 
 class Done(Struct, frozen=True):
-    """The end.  error: why the goal was not reached, "" if it was.  off: members that were passed over."""
+    """The end.  error: why the goal was not reached, "" if it was.  off: the members that were down, by name."""
 
     error: str
     off: tuple[str, ...] = ()
@@ -74,6 +77,7 @@ class Rotation:
         """How many steps each member has to take."""
         self._force = force
         self._rows: dict[str, Row] = {}
+        """The latest list of the members, by id."""
         self._steps = 0
         """The most steps that all members together were seen to have taken. The deadline moves whenever this rises."""
         self._deadline = now + PATIENCE_S
@@ -120,17 +124,20 @@ class Rotation:
         self._look_at(now + RETRY_S)
 
     def _act(self, now: float) -> Action:
-        """Find the first step that a live member has not taken or applied. If there is none, the rotation is done."""
+        """Find the first step that a live member has not taken or applied. If there is none, the rotation is done.
+
+        Steps count from 1 here, like the results of `_taken`.
+        """
         live = [row for row in self._rows.values() if row["status"] in _LIVE]
         for step in range(1, self._goal + 1):
             if step == len(STEPS) and not self._may_finish():
-                break
+                break  # `_may_finish` has set `_end`, with the error.
             behind = [row for row in live if self._taken(row) < step]
             if behind:
                 return self._tell(now, behind, STEPS[step - 1])
-            unsettled = [row["name"] for row in live if not row["applied"]]
-            if unsettled:
-                self._error = f"the sockets of {', '.join(unsettled)} have not applied the change yet"
+            unapplied = [row["name"] for row in live if not row["applied"]]
+            if unapplied:
+                self._error = f"the sockets of {', '.join(unapplied)} have not applied the change yet"
                 self._look_at(now + RETRY_S)
                 return Wait(RETRY_S)
         if self._end is None:
@@ -147,7 +154,7 @@ class Rotation:
         return Tell(behind[0]["id"], behind[0]["name"], stage)
 
     def _may_finish(self) -> bool:
-        """Whether the old key may be forgotten: no member is locked out by that.  If not, the rotation ends."""
+        """Whether the old key may be forgotten (rule 4).  If not, this also ends the rotation with an error."""
         off = self._off()
         if off and not self._force:
             self._end = Done(
@@ -163,7 +170,7 @@ class Rotation:
         return tuple(row["name"] for row in self._rows.values() if row["status"] not in _LIVE)
 
     def _taken(self, row: Row) -> int:
-        """How many steps a member has taken."""
+        """How many steps a member has taken.  A member that has not answered holds no keys, and so counts as 0."""
         if self._new not in row["holds"]:
             return 0
         if row["stage"] == RotationStage.SETTLED:
@@ -171,5 +178,6 @@ class Rotation:
         return 2 if row["stage"] == RotationStage.USING and row["uses"] == self._new else 1
 
     def _look_at(self, at: float) -> None:
+        """Make `next` wait until this time, and then list the members' keys again."""
         self._is_looking = True
         self._wait_until = at

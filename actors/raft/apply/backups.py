@@ -6,6 +6,10 @@ meanwhile.
 The client chooses a random number for its backup, and asks for one page after another. The first request, with an empty
 `start`, makes the view, and `Views` keeps it between the requests. A key's *record* is its value with a *head* in
 front, which holds the key's revisions and other metadata.
+
+A `BackupView` gives pages of keys, and can start at any key. A `StateView` gives the *chunks* of a program's own
+snapshot, which can be read only once and in order. The `next` of a page is the `start` of the following one, or "" at
+the end.
 """
 
 from __future__ import annotations
@@ -25,6 +29,7 @@ from storage.state_machine import machine_error_text
 from transport.telemetry.logs import logger
 
 PAGE_KEYS: Final = 4_096
+"""The most keys or chunks that one page looks at."""
 PAGE_BYTES: Final = 512 << 10
 """A page of chunks ends once it has passed this, so that it fits into one command of a restore."""
 VIEWS_MAX: Final = 4
@@ -45,16 +50,18 @@ class BackupView:
 
     def __init__(self, keys: Keyspace) -> None:
         self._revision, self._time_ms = keys.revision, keys.time_ms
+        # In this copy, a job's claim has the time that it has left, because another cluster's log has another time.
         self._records = keys.records.for_backup(keys.time_ms)
         self._leases = keys.leases.of_key.copy()
         self._sweeps = [*keys.sweeps]
 
     def page(self, start: str) -> BackupPage:
-        """The keys from `start` on."""
+        """The keys from `start` on, with their values, their heads in the same order, and the TTLs of their leases."""
         pairs: list[Pair] = []
         ttls_ms: dict[str, int] = {}
         heads: list[bytes] = []
         size = 0
+        # `ALL_KEYS[1]` lies after every key. Skipped keys count as `passed` too, so that a page is never much work.
         for passed, (key, record) in enumerate(self._records.pairs(key_bytes(start), ALL_KEYS[1])):
             text = key_text(key)
             if passed >= PAGE_KEYS or size >= LIST_BYTES_MAX:
@@ -73,7 +80,9 @@ class BackupView:
         return BackupPage(self._revision, pairs, ttls_ms, "", heads)
 
     def _leased_head(self, key: bytes, record: bytes) -> bytes:
-        """The head of a key with a lease. It is made anew, because a record from level 1 does not name its lease.
+        """The head of a key with a lease, which is a record without the value.
+
+        It is made anew, because a record that was written at the cluster's level 1 does not name its lease.
 
         A lease that has ended is not named, so that a restore does not bring it back.
         """
@@ -89,6 +98,7 @@ class StateView:
         self._index, self._time_ms = index, machine.time_ms
         self._chunks = iter(machine.backup())
         self._next = ""
+        """The `start` that the next request must have: "" at first, and then the number of pages so far."""
 
     def page(self, start: str) -> StatePage | None:
         """The next chunks; None if `start` asks for others, since a snapshot can be read only once."""
@@ -110,19 +120,24 @@ class Views:
 
     def __init__(self) -> None:
         self.open: dict[int, tuple[BackupView | StateView, float]] = {}
-        """By the backup's number, with the time of its last page; the oldest first."""
+        """By the backup's number, each view with the time of its last page. The least recently read comes first."""
 
     def page(
         self, now: float, number: int, start: str, keys: Keyspace, *, keep: bool = False
     ) -> BackupPage | StatePage | None:
         """A page of the keys for the backup with this number, or None if its view was dropped.
 
-        With `keep`, the view stays after its last page, so that it can be read again.
+        With `keep`, the view stays after its last page. etcd's snapshot needs that, because it reads all keys once to
+        learn their size. Its second reading starts at the lowest key, since an empty `start` would make a new view.
         """
         return self._page(now, number, start, lambda: BackupView(keys), keep=keep)
 
     def state_page(self, now: float, asked: BackupRequest, applier: Applier) -> object:
-        """A page of a program's own state, or a refusal if its `snapshot` fails."""
+        """A page of a program's own state, or a refusal if its `snapshot` fails.
+
+        The result is None if this server runs no such state machine, or no longer has that page. A request for
+        "emptiness" asks only whether the state is empty, and makes no view.
+        """
         machine = applier.machine
         if not isinstance(machine, RestorableMachine):
             return None
@@ -139,6 +154,7 @@ class Views:
     ) -> BackupPage | StatePage | None:
         if start and number not in self.open:
             return None
+        # The view is taken out, and is put back at the end if it is still needed. That keeps `open` in order.
         view = self.open.pop(number)[0] if start else begin()
         page = view.page(start)
         if page is not None and (page.next or keep):

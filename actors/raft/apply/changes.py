@@ -1,13 +1,17 @@
 """Turns the store's changes since a revision into frames for the backup target's log.
 
-Frames are made from the history, so shipping adds no work to a command. A burst or a long backlog is split into many
-small frames, because each frame is copied several times on its way to the target and back.
-
 The *shipper* (actors/backups/shipper.py) regularly asks Raft for a *cut*, which is the changes since the revision that
-it has. A *frame* leads from one revision to a later one, and has the last record of each key that changed in between,
-or None for a removed key. A *break* is a frame without changes, which says that they are not available, and leaves a
-gap in the target. A *recall* asks for older changes again, from the history that the store keeps anyway. A *sweep* is a
-large delete that is still in progress.
+it has. A cut consists of frames. A *frame* leads from one revision to a later one, and has the last record of each key
+that changed in between, or None for a removed key. A *record* is a value with its metadata. A *break* is a frame
+without changes, which says that they are not available, and leaves a gap in the target.
+
+Frames are made from the store's *history*, the recent changes that it keeps for watches, so shipping adds no work to a
+command. After each cut, the history is told to *hold* all later changes, even those that it would otherwise drop. A
+*recall* asks for older changes again, as far as the history still has them. A burst or a long backlog is split into
+many small frames, because each frame is copied several times on its way to the target and back.
+
+This file has the messages, and then `ChangeCapture`, which makes the cuts. A *sweep* is a large delete that is still in
+progress.
 """
 
 from __future__ import annotations
@@ -26,7 +30,8 @@ from storage.kv.state.records import lease_of
 from transport.wire import message
 
 LOOKED_UP_BYTES: Final = 1 << 20
-"""The records of old changes are looked up in the store, which holds the server up. So much is taken at a time."""
+"""The history keeps the new records only for recent changes. Those of older changes have to be looked up, which holds
+the server up, so one request takes only about this many bytes of them."""
 
 
 @message("shipper.cut_now", retry=False)
@@ -38,8 +43,9 @@ class ChangesWaiting(Struct, frozen=True):
 class ChangeBatchRequest(Struct, frozen=True):
     """Ask Raft for the store's changes after a revision. The answer is a Json with a ChangeBatch.
 
-    frame_bytes: a frame ends once it has this size. bytes_max: a gap stands for the changes beyond this size.
-    is_recall: only the first frame is wanted, and the next cut begins where it would have.
+    after: None if the shipper has no revision yet. It then gets only a break that leads to the present.
+    frame_bytes: a frame ends once it has this size. bytes_max: a break stands for the changes beyond this size.
+    is_recall: only the first frame is wanted, and the request has no effect on the next cut.
     until: a recalled frame ends at this revision, or after a large delete that is in progress there. 0 sets no limit.
     """
 
@@ -71,7 +77,10 @@ class LastWrite(Struct, frozen=True):
 
 
 class Preview(Struct, frozen=True):
-    """What a Raft log with this last entry leads to. frames: the changes of the entries that were not applied."""
+    """What the store would be if the whole log, up to `last_index`, were committed. This is for --auto-recover.
+
+    frames: the changes that the uncommitted entries would make. last_write: the last command, counting those entries.
+    """
 
     cluster_id: str
     last_term: int
@@ -83,11 +92,18 @@ class Preview(Struct, frozen=True):
 class ChangeBatch(Struct, frozen=True):
     """The latest changes of a server's store, and how that server stood at the same moment.
 
-    ships: it runs the plain store. serves: it ships, and founders have restored.
-    leads: it has applied an entry of its own term. is_behind: it leads, and a follower may have applied more.
-    doubt: why its copy may be wrong. differences: how often it has seen copies begin to differ.
-    is_loading: it applies old changes, from its disk or from a leader's snapshot.
+    The shipper judges by these fields whether it may ship the frames:
+
+    ships: the server runs the plain key-value store. A program's own state machine has no changes to ship.
+    serves: the store can also be read, because no snapshot or backup is being restored into it. If this is false, only
+        `ships` and `is_loading` are filled in.
+    leads: the server is the leader, and has applied an entry of its own term.
+    is_behind: the server is the leader, but a follower may have applied more.
+    is_loading: the server is applying old changes, from its disk or from a leader's snapshot.
+    doubt: why its copy of the data may be wrong, or "".
+    differences: how often it has seen the servers' copies begin to differ. Each rise makes the shipper leave a gap.
     lag_s: how long ago it last had all that was committed; inf if it never had.
+    at, revision: the time of day and the store's revision at this cut.
     is_in_term: the entry at `applied_index` is of `term`.
     """
 
@@ -111,7 +127,10 @@ class ChangeBatch(Struct, frozen=True):
 
 
 class ChangeCapture:
-    """Cuts frames between two commands. hurry: called when a restore ends the history, or many changes wait."""
+    """Makes the cuts, each between two commands.
+
+    hurry: asks the shipper for a cut at once. It is called when a restore ends the history, or many changes wait.
+    """
 
     def __init__(self, wall_time: Callable[[], float], hurry: Callable[[], object]) -> None:
         self._wall_time, self._hurry = wall_time, hurry
@@ -120,7 +139,10 @@ class ChangeCapture:
         self.differences, self._differs = 0, False
 
     def compared(self, *, differs: bool) -> None:
-        """Count the times that copies begin to differ: a resync may be over between two cuts."""
+        """Count the times that the servers' copies begin to differ.
+
+        A flag would not do, because a difference may be found and repaired between two cuts.
+        """
         self.differences += differs and not self._differs
         self._differs = differs
 
@@ -132,6 +154,7 @@ class ChangeCapture:
         elif asked.is_recall:
             return [*islice(self._frames(keys, after, asked), 1)]
         elif self._tail and self._tail[0].after == after:
+            # A restore has replaced the store since the last cut, so the old store's last changes come first.
             frames = [*self._tail, *self._frames(keys, self._tail[-1].revision, asked)]
         else:
             frames = [*self._frames(keys, after, asked)]
@@ -142,6 +165,7 @@ class ChangeCapture:
         return frames
 
     def _save_tail(self, keys: Keyspace, after: int, asked: ChangeBatchRequest) -> None:
+        """Cut the changes that the shipper has not read, just before a restore discards their history."""
         self._tail = [*self._frames(keys, after, asked)]
         self._hurry()
 
@@ -152,12 +176,15 @@ class ChangeCapture:
         if after < known:
             yield Frame(at, after, known, kind="break")
         changes: dict[bytes, bytes | None] = {}
+        # `size` is that of `changes`, the frame being filled. `room` is what the earlier frames have left of the limit.
         size, room, frame_bytes = 0, asked.bytes_max, asked.frame_bytes
         if asked.is_recall:
             frame_bytes = min(frame_bytes, LOOKED_UP_BYTES)
         elif not keys.history.is_held:
-            # This store has just been loaded. Most of its past is shipped already, and the rest can be recalled.
+            # The history holds nothing for the shipper, as when this store has just been loaded. Most of its past is
+            # shipped already, and the rest can be recalled, so a break is better than a long search.
             room = min(room, LOOKED_UP_BYTES)
+        # A step is the changes of one revision, or of several that take at most half a frame, as records by key.
         for revision, step in keys.history.steps(known, keys.records, frame_bytes // 2, asked.until):
             # A key that changes again replaces its earlier record in the frame, so it counts only once.
             again = step.keys() & changes.keys()
@@ -166,12 +193,14 @@ class ChangeCapture:
             if size > room:
                 yield Frame(at, known, keys.revision, kind="break")
                 return
+            # The frame is full, or has reached the revision at which a recall ends.
             is_complete = size >= frame_bytes or 0 < asked.until <= revision
             # A frame must not end in the middle of a large delete. A restore would have to finish that delete, and what
             # is left of it is known exactly only for the present, which the last frame reports.
             if is_complete and revision < keys.revision and not keys.spans_being_deleted(revision):
                 yield Frame(at, known, revision, changes, _ttls_ms(keys, changes.values()), [], keys.time_ms)
                 known, changes, size, room = revision, {}, 0, room - size
+        # The last frame ends at the present, so it can take the leases and the sweeps from the store as it is.
         if known < keys.revision:
             leases = keys.leases.of_key
             ttls_ms = {leases[key].id: leases[key].ttl_ms for key in changes.keys() & leases.keys()}
@@ -184,6 +213,9 @@ def size_of(keys: Collection[bytes], records: Iterable[bytes | None]) -> int:
 
 
 def _ttls_ms(keys: Keyspace, records: Iterable[bytes | None]) -> dict[int, int]:
-    """The TTLs of the leases that earlier records name. Their keys may have other leases by now."""
+    """The TTLs, by lease id, for a frame that ends in the past.
+
+    The ids are read from the records, because their keys may have other leases by now.
+    """
     leases = map(keys.leases.get, {*map(lease_of, filter(None, records))})
     return {lease.id: lease.ttl_ms for lease in leases if lease is not None}

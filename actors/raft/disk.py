@@ -1,8 +1,12 @@
 """Sends the Raft actor's writes to the persistence actor, and handles the answers.
 
-The persistence actor writes in order. If a write fails, it refuses all later writes, because they would leave a gap. So
-this module keeps every write until it is on disk, and sends it again if necessary. Until then, this server makes no
-promises to other servers (docs/internals/raft.md, row 22).
+The writes are numbered, and the persistence actor stores them in order. If a write fails, that actor refuses all later
+writes, because they would leave a gap. So this module keeps every write until it is on disk. For example:
+
+1. Writes 5 and 6 are sent, and both are refused. `error` is set, and `_stuck_at` is 5.
+2. The Raft actor sees `error`, stops voting and acknowledging, and calls `retry` every `RETRY_S`.
+3. A retry sends 5 and 6 again. Write 7 comes after that, and is kept without being sent.
+4. Write 5 succeeds, which clears `error`, and write 7 is sent.
 """
 
 from collections import deque
@@ -17,7 +21,10 @@ _log = logger("quorate.raft")
 
 
 class Disk:
-    """Writes of one incarnation of the raft actor. ``tell`` hands one to the persistence actor."""
+    """The writes of one incarnation of the Raft actor, which is one run between restarts.
+
+    ``tell`` hands a write to the persistence actor, and returns False if that actor's mailbox is full.
+    """
 
     def __init__(self, incarnation: int, tell: Callable[[RaftWrite], bool]) -> None:
         self._incarnation = incarnation
@@ -25,22 +32,23 @@ class Disk:
         self._open: deque[RaftWrite] = deque()
         """The writes that are not on disk yet, in the order of their sequence numbers."""
         self._sent = 0
-        """The write that was sent last."""
+        """The sequence number of the write that was sent last."""
         self._stuck_at = 0
-        """While there is an error: the first write that was refused, or did not reach the persistence actor."""
+        """While there is an error: the number of the write that has failed, and whose success will end the error."""
         self.error = ""
         """Why the disk takes nothing at present; "" when it does."""
         self.other_error = ""
-        """What else it refuses (`DiskErrorReport`). That is reported, and does not halt this server."""
+        """Why the disk refuses other work, such as a checkpoint. The Raft actor sets this, and only reports it."""
 
     def write(self, write: RaftWrite) -> None:
-        """Send a write on its way."""
+        """Send a write, or only keep it while there is an error."""
         self._open.append(write)
         if not self.error:
             self._send(write)
 
     def on_written(self, answer: RaftWritten) -> int | None:
         """Take an answer; returns the sequence that is now on disk, or None."""
+        # An answer may be meant for an earlier incarnation, or for the second copy of a write that is on disk by now.
         if answer.incarnation != self._incarnation or not self._open:
             return None
         if answer.error:

@@ -1,10 +1,9 @@
-"""Says which instances fill the store, for `sizes --instances` and the status page.
+"""Says which instances of replicated classes fill the store, for `sizes --instances` and the status page.
 
-Readers differ in their rights and in the instances that they look at, so each question has a survey of its own
-(storage/instance_sizes.py). The surveys take turns in short steps, and the latest results are kept.
-
-A *survey* goes through the keys and adds up the size of each instance. `table_sizes.run_survey` runs it, and gives it
-up if the store is replaced meanwhile.
+A *survey* goes through a range of keys and adds up the size of each instance (storage/instance_sizes.py). Readers
+differ in their rights and in the instances that they look at, so each *question* has a survey of its own. A survey runs
+only when somebody asks, in short steps between the server's other work. Its result is kept, and also answers the same
+question for a while afterwards.
 """
 
 from __future__ import annotations
@@ -27,12 +26,18 @@ from storage.quota import Quota
 from transport.wire import Json, message
 
 QUESTIONS_MAX: Final = 16
+"""The results of this many questions are kept, so at most this many surveys run at once."""
 _REST_MAX_S: Final = 60.0
-"""A survey runs only on request, and whoever has erased a large instance wants to see the effect."""
+"""A result is reused for at most this long, because whoever has erased a large instance wants to see the effect."""
 
 
 class InstanceQuestion(Struct, frozen=True, forbid_unknown_fields=True):
-    """The instances from those under the prefix `first` to those under `last`, for a reader of `prefixes`."""
+    """Which instances to measure.
+
+    The range of keys begins at `first`, and ends after the last key that starts with `last`. The keys of all instances
+    start with `ROOT`, so the defaults cover them all. `prefixes` are the reader's rights: an instance is listed only if
+    it lies under one of them.
+    """
 
     first: str = ROOT
     last: str = ROOT
@@ -41,7 +46,7 @@ class InstanceQuestion(Struct, frozen=True, forbid_unknown_fields=True):
 
 @message("raft.instance_sizes")
 class InstanceSizesRequest(Struct, frozen=True):
-    """Asks for the largest instances. After `wait_s`, an older result will do."""
+    """Asks for the largest instances. If a survey takes longer than `wait_s`, the previous result is the answer."""
 
     question: InstanceQuestion
     wait_s: float
@@ -49,7 +54,10 @@ class InstanceSizesRequest(Struct, frozen=True):
 
 @dataclass
 class _Answer:
-    """The last result for one question. No new survey begins before `due_at`, or while `surveying` runs."""
+    """The last result for one question. No new survey begins before `due_at`, or while `surveying` runs.
+
+    `largest` is None while there is no result. `revision` is the store's revision at `begun_at`, when the survey began.
+    """
 
     largest: list[InstanceSize] | None = None
     revision: int = -1
@@ -66,7 +74,7 @@ class InstanceSizes:
         self._answers: dict[InstanceQuestion, _Answer] = {}
         """The latest questions. The one that was asked longest ago comes first, and is dropped first."""
         self._turn = asyncio.Lock()
-        """Lets only one survey take a step at a time."""
+        """Lets only one survey take steps at a time, so that several cannot add up to a long stall of the server."""
 
     async def answer(self, request: InstanceSizesRequest, sender: Sender) -> None:
         """Reply with the report of `sizes.instances`, or with None if there is no result yet."""
@@ -76,12 +84,13 @@ class InstanceSizes:
         self._context.reply(sender, Json(self._report(answer)))
 
     def _refreshed(self, question: InstanceQuestion) -> _Answer:
-        """Begin a survey, unless the last result will do or too many surveys are running."""
+        """Return the question's `_Answer`, and begin a survey if one is due and there is room for it."""
+        # The question is taken out and put back below, which makes it the newest.
         answer = self._answers.pop(question, None) or _Answer()
         if len(self._answers) == QUESTIONS_MAX:
             idle = [asked for asked, kept in self._answers.items() if not kept.surveying]
             if not idle:
-                return answer
+                return answer  # Every kept question is being surveyed, so this new one gets no result for now.
             del self._answers[idle[0]]
         self._answers[question] = answer
         keys = self._keyspace()
@@ -97,6 +106,7 @@ class InstanceSizes:
             worked_s = await run_survey(survey.steps(keys), lambda: self._keyspace() is keys, self._turn)
         finally:
             answer.surveying = None
+        # `run_survey` gives up if the store is replaced meanwhile, or has a damaged page.
         if worked_s is None:
             answer.largest = None
             return
@@ -111,7 +121,9 @@ class InstanceSizes:
             return None
         return {
             "instances": [*map(_line, answer.largest)],
+            # A quota counts uncompressed bytes, so with --quota the survey does too.
             "is_compressed": not self._quota.limit,
+            # If the store has not changed since the survey began, the result is as good as new.
             "age_s": 0.0 if keys.revision == answer.revision else round(monotonic() - answer.begun_at, 1),
         }
 

@@ -1,12 +1,18 @@
-"""The messages with which replicas are compared (comparison.py), and which servers differ by their digests.
+"""The messages with which the servers compare their stores, and the functions that say which servers differ.
 
-The leader sends `CompareReplicas`, each server answers with its `Digests`, and the leader tells all of them the
-`ComparisonResult`. If servers A and B have one digest and C has another, C is *outvoted*, but only if A and B are
-independent copies (actors/raft/core/lineage.py). A server that got its store from another repeats that one's faults.
+In a *round*, the leader sends `CompareReplicas`, each server answers with its `Digests`, and the leader tells all of
+them the `ComparisonResult`. A *digest* is a hash of a server's state, or a checksum of one entry's results. The
+functions below take `values`, which has each server's digest of the same thing, by server id.
 
-A *digest* is a hash of a server's state, or a checksum of one entry's results. The functions below take such values by
-server id. If the values differ and none can be shown to be right, the servers are in a *dispute*. A server that is
-outvoted goes into *quarantine*, and waits for the leader's snapshot.
+A majority alone does not prove a digest right, because a server that got its store from another repeats that server's
+faults. So each server also reports its *lineage*, which says where its copy comes from (actors/raft/core/lineage.py).
+Suppose that servers A and B have one digest, and C has another:
+
+- If A and B count as independent copies, C is *outvoted*. It goes into *quarantine*, which means that it answers no
+  reads until the leader has *resynced* it by sending a snapshot.
+- Otherwise no digest can be shown to be right, and the servers are in a *dispute*, which an operator may decide.
+
+Some messages keep an older name on the wire, such as "raft.verdict", because servers of other releases know them by it.
 """
 
 from collections.abc import Iterator, Mapping
@@ -21,7 +27,10 @@ from transport.wire import message
 
 @message("raft.compare")
 class CompareReplicas(Struct, frozen=True, array_like=True):
-    """The leader asks for the results of the entries behind ``after`` up to ``index``, and maybe the state there."""
+    """The leader asks for checksums of the results of the entries from ``after + 1`` to ``index``.
+
+    with_state: it also asks for a hash of the whole state at ``index``.
+    """
 
     term: int
     round: int
@@ -32,9 +41,10 @@ class CompareReplicas(Struct, frozen=True, array_like=True):
 
 @message("raft.digests")
 class Digests(Struct, frozen=True, array_like=True):
-    """The answer to CompareReplicas. What is not known is empty.
+    """The answer to CompareReplicas. A field stays empty if it was not asked for, or if the server does not know it.
 
-    results: one checksum for each entry, in order. The last is that of the entry at the request's ``index``.
+    results: one checksum of `CHECKSUM_BYTES` for each entry, in order. The last is that of the entry at the request's
+    ``index``. The first ones may be missing, for example if the server got those entries as part of a snapshot.
     """
 
     term: int
@@ -45,7 +55,10 @@ class Digests(Struct, frozen=True, array_like=True):
 
 
 class Difference(Struct, frozen=True):
-    """How one server differs. is_outvoted: a majority agrees on something else."""
+    """How one server differs. `where` is a text for people, such as "the results of entry 7".
+
+    is_outvoted: another digest is known to be right. Otherwise nobody knows whether this server is the faulty one.
+    """
 
     where: str
     is_outvoted: bool
@@ -55,8 +68,11 @@ class Difference(Struct, frozen=True):
 class ComparisonResult(Struct, frozen=True, array_like=True):
     """The end of a round: all known differences by server id, and the servers that this round has outvoted.
 
-    agreed_index: where the states were last found equal. equals: the servers with equal states in this round, each
-    with the origin of its copy. is_decided: an operator has chosen the leader's store.
+    agreed_index: the index of the log at which the states were last found equal.
+    equals: one dict for each group of servers whose states were equal in this round. It maps a server's id to the
+    `origin` in its lineage, which tells its present copy from its earlier ones. Each server adds its own group to its
+    lineage.
+    is_decided: an operator has ended a dispute by choosing the leader's store.
     """
 
     term: int
@@ -71,7 +87,7 @@ class ComparisonResult(Struct, frozen=True, array_like=True):
 
 @message("raft.compare_wanted")
 class CompareWanted(Struct, frozen=True, array_like=True):
-    """To the leader: this server has started, restored a snapshot, or missed a comparison of the state."""
+    """Asks the leader to compare the states, because the sender has started, loaded a snapshot or missed a round."""
 
     term: int
 
@@ -119,7 +135,7 @@ def holders_of(values: Mapping[str, bytes]) -> dict[bytes, list[str]]:
 def right_value(
     values: Mapping[str, bytes], lineages: Mapping[str, Lineage], configuration: Configuration
 ) -> bytes | None:
-    """The majority's value, if its independent copies refute every other."""
+    """The majority's value, or None unless the majority has enough independent copies to outvote each other value."""
     right, holders = majority_of(values, configuration), holders_of(values)
     if right is None:
         return None
@@ -138,10 +154,15 @@ def differing(
 
 
 def unequal_results(answers: Mapping[str, Digests], index: int) -> Iterator[tuple[int, dict[str, bytes]]]:
-    """The entries at which a server's results first differ, each with the checksums of the servers that know it."""
+    """Yield the index of each entry at which some server's results first differ, with the servers' checksums there.
+
+    For example, `index` is 10, A has the checksums p, q, r, s for entries 7 to 10, and B has only x, y for entries 9
+    and 10. This yields (9, {A: r, B: x}). Entry 10 is left out, because its difference may follow from the first.
+    """
     runs = {server: answer.results for server, answer in answers.items()}
     longest = max(runs.values(), key=len)
-    # The runs end together and begin where a server restored its snapshot, so places count from the end.
+    # Each run of checksums is compared with the longest. All runs end at `index` but may begin at different entries, so
+    # a place counts entries from the end, like a negative index of a list.
     places = set()
     for run in set(runs.values()):
         if not longest.endswith(run):

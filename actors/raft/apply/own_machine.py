@@ -1,8 +1,10 @@
 """Precautions for a state machine that a program supplies in place of the built-in store.
 
-- A command may hang or end the process, again after each restart.  `ApplyingHint` lets the log say which entry it is.
-- The server sometimes needs an empty state machine, but a factory such as `lambda: book` returns the same object each
-  time.  `OwnMachines` then empties that object, with a snapshot that it took before the first command.
+- A command may hang or end the process, and does so again after each restart, because the server applies it again.
+  `ApplyingHint` records which entry is being applied, so that the server can name that entry to the operator.
+- The server sometimes needs an empty state machine, for example to replay its log. But a factory such as `lambda: book`
+  returns the same object each time, which is called a *reused* object here. `OwnMachines` then empties that object by
+  restoring a snapshot that `_InitialState` took before the first command.
 """
 
 import os
@@ -30,6 +32,7 @@ WAY_OUT: Final = (
     f"({MANUAL}/operations/recovery.md#a-command-hangs-or-ends-the-process)"
 )
 _HINT: Final = b"%20d\n"
+"""The width is fixed, so that each write replaces the whole content of the file."""
 
 _log = logger("quorate.raft")
 
@@ -43,10 +46,12 @@ class ApplyingHint:
     def __init__(self, folder: Path) -> None:
         self._path = folder / HINT_FILE
         self._descriptor = -1
+        """-1 while the file is not open. Using that value raises OSError, which the methods ignore."""
         self._index = 0
 
     def open(self) -> None:
-        """Log the entry in which the last run has ended, if any."""
+        """Open the file, and log an error if the previous run ended in the middle of an entry."""
+        # A new file is empty, so `int` raises ValueError.
         with suppress(OSError, ValueError):
             self._descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT, 0o600)
             if index := int(os.pread(self._descriptor, len(_HINT % 0), 0)):
@@ -65,7 +70,7 @@ class ApplyingHint:
             os.pwrite(self._descriptor, _HINT % index, 0)
 
     def explain(self) -> str:
-        """What holds the event loop up, if it is a command. Another thread calls this."""
+        """Say which entry blocks the event loop, or return "" if none is being applied. Another thread calls this."""
         index = self._index
         return f"the state machine has not finished entry {index}, and may be hanging. {WAY_OUT}" if index else ""
 
@@ -91,7 +96,7 @@ class _InitialState:
         self.chunks: list[bytes] | None = None
         """The object's first snapshot, or None if that has failed."""
         self._containers: dict[str, Any] = {}
-        """Copies of the object's lists, dicts and sets, by attribute."""
+        """Copies of the object's lists, dicts and sets, by attribute. `go_back` corrects a bad `restore` with them."""
         # A machine whose `snapshot` fails still works until it has to be emptied.
         with suppress(Exception):
             self.chunks = list(machine.snapshot())
@@ -112,21 +117,23 @@ class _InitialState:
         before = dict(attributes)
         machine.restore(iter(self.chunks))
         # A program's `restore` often gets the empty state wrong, for example because b"".split(b",") has one item. So a
-        # container that it has replaced is set back to its first value. An attribute that it has left alone is not part
-        # of the state, and stays as the program has set it.
+        # container that `restore` has replaced is set back to its first value. If the attribute still holds the same
+        # object, it may not be part of the state at all, so we leave it as it is.
         for name, first in self._containers.items():
             if attributes.get(name) is not before.get(name) and attributes.get(name) != first:
                 attributes[name] = deepcopy(first)
         if isinstance(machine, Timed):
             machine.time_ms = 0
-        # Only the lengths are compared, because equal states may list their parts in different orders.
+        # A snapshot that is longer than the first one shows that some state is left over. Only the lengths are
+        # compared, because equal states may list their parts in different orders.
         if sum(map(len, machine.snapshot())) > sum(map(len, self.chunks)):
             raise ValueError("its restore method does not replace the whole state")
         self.may_have_changed = False
 
 
 _initial_states: Final[dict[int, _InitialState]] = {}
-"""By the id of the object, which may outlive a node and be given to the next one."""
+"""By the `id` of each reused object. This is global, because a program may stop its node and give the used object to a
+new node, which still has to empty it."""
 _pinned: Final[list[StateMachine]] = []
 """Objects that take no weak reference. They are kept so that no other object gets their id."""
 
@@ -137,19 +144,23 @@ class OwnMachines:
     def __init__(self, factory: Callable[[], StateMachine]) -> None:
         self._factory = factory
         self._first = first = factory()
+        """The factory's first object. Unless the factory reuses it, it applies no command and so stays empty."""
         self.is_reused = factory() is first
         if self.is_reused and id(first) not in _initial_states:
             _initial_states[id(first)] = _InitialState(first)
+            # Python may give the id of a freed object to a new one, so the initial state must go with its object.
             try:
                 finalize(first, _initial_states.pop, id(first))
             except TypeError:
                 _pinned.append(first)
 
     def __call__(self) -> SessionMachine:
-        """An empty state machine, with sessions around it. Raises ReusedMachineError."""
+        """An empty state machine, in a wrapper that adds sessions and restores. Raises ReusedMachineError."""
         # A factory may return the built-in store, which must then behave as on servers that were given no factory.
         store = self.empty() if type(self._first) is KeyValueStore else None
+        # `RestorableMachine` gets its object by calling `self.empty`, now and whenever it restores a backup.
         machine = RestorableStore(store) if isinstance(store, KeyValueStore) else RestorableMachine(self)
+        # `inner` is the program's object. The wrapper calls `on_use` before it first changes that object.
         if initial := _initial_states.get(id(machine.inner)):
             machine.on_use = initial.note_use
         return machine

@@ -1,15 +1,17 @@
 """Decides how a server replays its snapshot and log after an entry has failed halfway and the state was dropped.
 
-This module uses no clock and does no I/O. The same `Replays` object serves all incarnations of the Raft actor.
+The Raft actor restarts for each replay, and the same `Replays` object serves all its runs. This module uses no clock
+and does no I/O.
 
 1. The first replay begins at once.
 2. If a command raises the same exception in the replay, it has hit a bug that every server has. The next replay answers
    the command as failed (`SessionMachine.fail`), and continues.
-3. Rule 2 never applies to an error that depends on the machine, because other servers may have applied the command. If
-   such an error occurs again, the server does not exit. It waits before it retries the entry, longer each time.
+3. Rule 2 never applies to an error that *depends on the machine*, such as `MemoryError`, because other servers may have
+   applied the command. Nor can it apply to an error outside of a command. If one of these errors occurs again, the
+   server does not exit. It pauses before it retries the entry, twice as long each time, up to `PAUSE_MAX_S`.
 
-An *incarnation* is one run of the Raft actor, which restarts for each replay. An error *depends on the machine* if it
-is a shortage such as `MemoryError`.
+A server also replays its log when it finds a *damaged page*, which is a compressed block of the store that has gone bad
+in memory. `error` and `warnings` describe both kinds of replay for `health`.
 """
 
 from math import inf
@@ -30,13 +32,16 @@ Place = tuple[int, int]
 
 
 class StateLostError(Exception):
-    """An entry may be applied in part. `position` is that of the command, or None if another step has failed."""
+    """Applying an entry has raised an exception, so the state may hold only a part of that entry.
+
+    `position` is that of the failed command within the entry, or None if the error came from outside of the commands.
+    """
 
     def __init__(self, index: int, position: int | None, cause: BaseException) -> None:
         super().__init__(f"entry {index} failed with {describe_error(cause)}")
         self.index = index
         self.bug = None if position is None or depends_on_machine(cause) else ((index, position), type(cause))
-        """Where and how a command has failed, unless the machine is to blame."""
+        """The command's `Place` and the type of its exception, or None if rule 2 cannot apply."""
 
 
 class Replays:
@@ -44,7 +49,7 @@ class Replays:
 
     def __init__(self) -> None:
         self.failing: set[Place] = set()
-        """Commands that are answered as failed."""
+        """The commands that the applier answers as failed, without running them (rule 2)."""
         self.index = 0
         """The entry that has failed last."""
         self.retry_at = -inf
@@ -54,12 +59,17 @@ class Replays:
         self._furthest = 0
         """The highest index at which an entry has failed. The server is unhealthy until it has applied that index."""
         self._pause_s = 0.0
+        """The pause after the latest failure (rule 3)."""
         self._why = ""
+        """The latest failure or damage, as a text for people."""
         self._failed_at = -inf
 
     def failed(self, error: StateLostError, now: float) -> str:
         """Note a failure; returns a line that says what follows from it."""
-        # There is no pause after progress, which is a failure at a later entry than ever, or a step of rule 2.
+        # The replay begins without a pause if this failure is progress, so that the replay may end differently:
+        # - No entry this late has failed before (rule 1).
+        # - A command has raised this exception for the first time. It goes into `_bugs`.
+        # - A command has raised this exception for the second time. It goes into `failing` (rule 2).
         is_progress = error.index > self._furthest
         plan = "this server drops its state and replays its log"
         if error.bug is not None and error.bug[0] not in self.failing:
@@ -77,7 +87,10 @@ class Replays:
         return f"{error}: {plan}"
 
     def found_damage(self, applied: int, now: float) -> str:
-        """Note that a read, a digest or a snapshot has met a damaged page; returns a line as `failed` does."""
+        """Note that a read, a digest or a snapshot has met a damaged page; returns a line as `failed` does.
+
+        No entry is to blame, so there is no pause. The server is unhealthy until it has reached `applied` again.
+        """
         self.index, self._furthest = max(self.index, applied), max(self._furthest, applied)
         self._why, self._failed_at = str(DamagedPageError()), now
         return f"{self._why}: this server drops its state and replays its log. Test the machine's memory for faults"

@@ -1,11 +1,13 @@
 """Holds back the answer to a revoke until the last key of its lease is gone.
 
 A client that has revoked a lease expects its keys to be gone. But a lease with many keys ends in several steps, each an
-entry of the log, and the store returns the result at the first step (storage/kv/store.py). So the applier offers every
-answer to `hold`, and calls `take_finished` after later entries.
+entry of the log, and the store returns the result at the first step (storage/kv/store.py). Meanwhile the lease is
+*ending*: the store still lists it, with an `ends_ms` that the store's time has reached. So the applier (applier.py)
+offers every answer to `hold`, and calls `take_finished` after later entries.
 
-An answer is (the gateway's key for the request, code, result). An *envelope* is what a client's request puts into the
-log: a first byte for its kind, and then one command or several commands of a session.
+An answer is (the gateway's number for the request, a code such as "ok", the result). An *envelope* is what a client's
+request puts into the log: a first byte for its kind, and then one command or several commands of a session. One answer
+covers a whole envelope, so it may have to wait for several leases.
 """
 
 from collections.abc import Iterator
@@ -23,7 +25,7 @@ _Answer = tuple[int, str, bytes]
 
 
 class Revokes:
-    """The answers that wait at one state machine. None do unless it is the key-value store."""
+    """The held answers of one state machine. Only the key-value store has leases, so other machines hold none."""
 
     def __init__(self, machine: StateMachine) -> None:
         self._sessions = machine if isinstance(machine, SessionMachine) else None
@@ -31,12 +33,14 @@ class Revokes:
         """The held answers, each with the ids of the leases that have to be gone."""
 
     def hold(self, answer: _Answer, envelope: bytes) -> bool:
-        """Keep the answer to an envelope if it has to wait."""
-        # The store is looked up each time, because a restore replaces the instance of a program's subclass.
+        """Keep the answer if the envelope has revoked a lease that is still ending. Return whether it was kept."""
+        # `any_store` is the key-value store, or an instance of a program's subclass of it. We look it up each time,
+        # because a restore replaces such an instance.
         store = None if self._sessions is None else self._sessions.any_store
         if store is None:
             return False
-        # Every answer comes here, and usually no lease is ending. So the commands are decoded only if one is.
+        # Every answer comes here, so we avoid decoding its commands. `next` is the lease with the earliest end, and if
+        # even that end lies ahead, no lease is ending.
         next_to_end = store.keyspace.leases.next
         if next_to_end is None or next_to_end.ends_ms > store.time_ms:
             return False
@@ -46,7 +50,7 @@ class Revokes:
         return bool(ending)
 
     def take_finished(self) -> list[_Answer]:
-        """The answers that wait no longer."""
+        """Remove and return the held answers whose leases are all gone."""
         held, self.held = self.held, []
         finished = []
         for leases, answer in held:
@@ -66,6 +70,7 @@ class Revokes:
 
 
 def _revoked_in(envelope: bytes) -> Iterator[int]:
+    """The ids of the leases that an envelope revokes, by Quorate's own command or by etcd's."""
     for command in store_commands_in(envelope):
         match command:
             case Revoke(lease) | LeaseRevokeRequest(lease):
@@ -73,7 +78,10 @@ def _revoked_in(envelope: bytes) -> Iterator[int]:
 
 
 def store_commands_in(envelope: bytes) -> Iterator[object]:
-    """The decoded commands of an envelope, without their clients' rights. Malformed commands are left out."""
+    """The decoded commands of an envelope. Malformed commands are left out.
+
+    If a client's rights are limited, its command is wrapped in `Limited`, and this yields the command inside.
+    """
     commands: list[bytes] = []
     with suppress(*UNDECODABLE):
         content = envelope[1:]

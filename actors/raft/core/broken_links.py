@@ -15,9 +15,15 @@ This happens on a host that loses large packets. Without these rules, its heartb
 5. A server that has given way lets the others stand first in the next elections (election.py). It also waits longer
    each time before it gives way again.
 
-The core calls `add` for each broken connection, and `look` once a heartbeat. The probe of rule 3 takes three messages:
-the leader sends `ProbeLinks` to the other voters, they send each other a large `LinkProbe`, and each reports what it
-got with `ProbeArrived`. A peer *works* if it answers the leader and is not known to have a stalled disk.
+The core calls `add` for each broken connection, and `look` once a heartbeat. Giving way goes like this:
+
+- `look` finds the leader in the way, and sends `ProbeLinks` to the other voters.
+- They send each other a large `LinkProbe`, and report each one that arrives to the leader with `ProbeArrived`.
+- A later `look` finds a voter that could lead, and has the outbox drop all messages until `_silent_until`.
+- Either another leader is elected and the core calls `step_down`, or the silence ends and this server leads on.
+
+A peer *works* if it answers the leader and is not *stalled*, which means that it has stopped storing entries
+(stalled_peers.py). `state.commit_stalled_s` is how long the leader's entries have waited with none committed.
 """
 
 from math import inf
@@ -37,6 +43,7 @@ PROBE_EVERY_S: Final = 5.0
 SILENT_TIMEOUTS: Final = 3
 """The silence lasts this many election timeouts, which leaves time for a split vote."""
 BACKOFF_MIN_S: Final = 30.0
+"""After its silence, a leader waits this long before it gives way again. The wait doubles each time (rule 5)."""
 BACKOFF_MAX_S: Final = 600.0
 REPAIRED_S: Final = 60.0
 """The fault counts as repaired if no link breaks for this long while this server leads."""
@@ -51,17 +58,22 @@ class BrokenLinks:
         self._state = state
         self._leader = leader
         self._broke_at = -inf
+        """When a link to any peer last broke."""
         self._silent_until = -inf
         self._next_try_at = -inf
         """This leader does not give way again before this time (rule 5)."""
         self._backoff_s = BACKOFF_MIN_S
         self._probed_at = -inf
         self._arrived: dict[tuple[str, str], bool] = {}
-        """The latest probes that arrived, by source and target: whether the target would vote for the source."""
+        """Has the key (source, target) for each probe that has arrived since the leader last asked for probes. The
+        value says whether the target would vote for the source."""
 
     @property
     def is_giving_way(self) -> bool:
-        """Whether this leader is silent or has just been. It must not step down for lack of answers then (rule 4)."""
+        """Whether this leader must not step down for lack of answers (rule 4).
+
+        That holds during the silence, and for an election timeout after it, in which the peers can answer again.
+        """
         return self._state.now < self._silent_until + self._state.timing.election_max_s
 
     def add(self, peer: str) -> None:
@@ -111,11 +123,14 @@ class BrokenLinks:
         """End the silence, because this server no longer leads."""
         state = self._state
         if self.is_giving_way:
-            state.leader_heard_at = state.now  # The head start of the other servers counts from here (rule 5).
+            # This server lets the others stand first for two timeouts after it last heard a leader (rule 5). It has
+            # been the leader itself, so that time has to be set here.
+            state.leader_heard_at = state.now
         self._silent_until, state.outbox.is_silent = -inf, False
         self._probed_at = -inf
 
     def _other_followers(self) -> list[str]:
+        """The voters other than this server and the leader. On the leader itself, that is all other voters."""
         state = self._state
         return sorted(state.configuration.voters - {state.self_id, state.leader})
 
@@ -142,6 +157,7 @@ class BrokenLinks:
             "break while heartbeats still arrive. Large packets may be getting lost, so check the MTU of this host"
         )
         self._silent_until = state.now + SILENT_TIMEOUTS * state.timing.election_max_s
+        # Until the same moment, this server also lets the others stand for election first.
         self._next_try_at = state.holds_back_until = self._silent_until + self._backoff_s
         self._backoff_s = min(2 * self._backoff_s, BACKOFF_MAX_S)
 
@@ -154,5 +170,7 @@ class BrokenLinks:
             if leader.is_heard(progress) and state.now - progress.link_broke_at < BROKEN_S
         }
         working = set(leader.working_peers())
-        # `state.is_quorum` counts this server in, while `configuration.is_quorum` counts only the given servers.
+        # `state.is_quorum` counts this server in, while `configuration.is_quorum` counts only the given servers. A peer
+        # behind a broken link gets no entries and may count as stalled, but it could still help to elect another
+        # leader.
         return not state.is_quorum(working - broken) and state.configuration.is_quorum(working | broken)

@@ -1,9 +1,9 @@
 """The configuration lists the servers that take part in Raft. This module changes it, and tracks its versions.
 
 Only the snapshot and the log determine the current configuration. A configuration takes effect when its entry is
-appended, and the previous configuration returns if that entry is truncated. *Applying* the entry changes nothing
-(docs/internals/raft.md, row 13). An entry holds the whole configuration rather than a change, so two servers cannot
-disagree about it, in whatever order they replay.
+appended, and the previous configuration returns if that entry is truncated. Committing and applying the entry do not
+change the list of servers again, so a replay after a restart cannot repeat a change (docs/internals/raft.md, row 13).
+An entry holds the whole configuration rather than a change, so two servers with the same entry cannot disagree.
 
 The configuration also holds a few facts about the whole cluster that have to survive restarts and elections: its level,
 its seal, whether it is being restored or was recovered, and any dispute between its replicas. `ConfigurationLog` keeps
@@ -27,8 +27,9 @@ SERVERS_MAX = 64
 Seal: TypeAlias = Literal["", "held", "closed", "saved"]
 """How far a cluster has come in ending with a final backup (actors/backups/final.py). Any seal stops all commands.
 
-With "held", the cluster still has the ownership lease at its target. With "closed", it may have released the lease.
-With "saved", the target also has every write."""
+"" means that the cluster is not sealed. With "held", the cluster still has the ownership lease at its backup target.
+With "closed", it may have released the lease, so another cluster may have taken its place. "saved" is like "closed",
+and adds that the target has every write."""
 
 
 class ChangeRefusedError(Exception):
@@ -72,18 +73,23 @@ class Dispute(Struct, frozen=True):
 
 
 class Configuration(Struct, frozen=True, omit_defaults=True, dict=True):
-    """The servers of a cluster, ordered by id, and its level."""
+    """The servers of a cluster, ordered by id, and the facts about the whole cluster.
+
+    `dict=True` gives the instances the `__dict__` that `cached_property` needs.
+    """
 
     servers: tuple[Server, ...] = ()
     level: int = 1
     """Which commands and fields are in use (storage/levels.py)."""
     recovered: bool = False
-    """Whether `recover` has made it, and no leader has begun a new epoch since (actors/raft/recovery.py)."""
+    """Whether `recover` has made this configuration (actors/raft/recovery.py). The next leader clears this with an
+    entry that begins a new *epoch*, in which the store uses no revision or lease id that the lost servers may have
+    used."""
     dispute: Dispute | None = None
     """The dispute that stands, if any. It is kept here so that it survives restarts and elections, and reaches new
     servers."""
     restoring: bool = False
-    """Whether the founders have yet to restore their backup (actors/raft/restoring.py)."""
+    """Whether this new cluster has yet to restore its target's backup, if there is one (actors/raft/restoring.py)."""
     seal: Seal = ""
     """The seal takes effect when its entry is appended, so no log has a command after it."""
 
@@ -148,11 +154,15 @@ class Configuration(Struct, frozen=True, omit_defaults=True, dict=True):
         return replace(self, servers=checked(new))
 
     def _replaced(self, server: Server) -> list[Server]:
+        """The servers, with this one in place of the one that has its id."""
         return [server if s.id == server.id else s for s in self.servers]
 
     @staticmethod
     def _updated(known: Server, server: Server, other: Server) -> Server:
-        """What becomes of `other`, which may be any server, when `known` gets the name and the address of `server`."""
+        """Return `other`, which is any server of the configuration, as it is after an update.
+
+        `known` is the updated server as it is listed now, and `server` has its new name and address.
+        """
         if other is known:
             return replace(known, name=server.name, address=server.address)
         return replace(other, address=known.address) if other.address == server.address else other
@@ -162,12 +172,13 @@ class ConfigurationEntry(Configuration, frozen=True):
     """A configuration as an entry of the log, with instructions for the store that only this one entry carries."""
 
     lease_seed: str = ""
-    """Chooses the cluster's lease ids."""
+    """If set, the store derives its lease ids from this, so that they differ from those of other clusters."""
     recovered_us: int | None = None
-    """The wall time at which a new epoch begins after a recovery."""
+    """If set, the store begins a new epoch. It is the leader's time of day, in microseconds since 1970."""
 
 
 decode_beginning = decoder(ConfigurationEntry)
+"""Decodes an entry's configuration with its instructions for the store, which `Configuration.decode` ignores."""
 _encoder = msgspec.msgpack.Encoder()
 _decode = decoder(Configuration)
 
@@ -197,14 +208,14 @@ class ConfigurationLog:
 
     def __init__(self) -> None:
         self._versions = [(self.latest_index, self.latest)]
-        """Oldest first."""
+        """Pairs of (index in the log, configuration), the oldest first. The list is never empty."""
 
     def at(self, index: int) -> Configuration:
-        """The configuration in force at ``index``: what a snapshot of that index must carry."""
+        """The configuration in force at ``index``, or the oldest one that is kept if ``index`` lies before it."""
         return next((c for i, c in reversed(self._versions) if i <= index), self._versions[0][1])
 
     def is_newcomer(self, server_id: str, commit: int) -> bool:
-        """Whether no version gives this server a vote, and no committed version lists it at all."""
+        """Whether this server is still being added: no version lets it vote, and no committed version lists it."""
         return not any(server_id in c.voters or (i <= commit and c.get(server_id)) for i, c in self._versions)
 
     def append(self, entries: Iterable[Entry]) -> bool:
@@ -224,7 +235,7 @@ class ConfigurationLog:
         return True
 
     def compact(self, index: int) -> None:
-        """Keep only what is needed for ``at(i)`` with i >= index."""
+        """Drop the versions before the one that is in force at ``index``, because a snapshot covers them."""
         base = self.at(index)
         base_index = next((i for i, c in reversed(self._versions) if i <= index), index)
         self._use([(base_index, base)] + [item for item in self._versions if item[0] > index])

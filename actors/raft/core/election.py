@@ -1,7 +1,7 @@
 """Runs elections (Raft §5.2), and decides which votes are granted and which are counted.
 
-The engine grants and counts the votes of the real election. This module adds the timer, and the pre-vote and leader
-stickiness from the Raft thesis (§9.6, §4.2.3).
+The *engine*, PySyncObj, grants and counts the votes of the real election. This module adds the timer, and two things
+from the Raft thesis: the pre-vote (§9.6, rule 1) and leader stickiness (§4.2.3, rule 2).
 
 1. Only a voter stands for election, and only after a majority has said in a pre-vote that it would vote for that voter.
    A pre-vote changes nothing on any server.
@@ -17,11 +17,13 @@ stickiness from the Raft thesis (§9.6, §4.2.3).
 5. If two servers ask for pre-votes at the same time, one gives way, because two candidates might split the vote. The
    time allowed for the vote depends on how long the pre-vote took, so that a distant server does not stand again before
    the votes can arrive.
-6. A server does not vote for a former leader that has contradicted the entries committed here (state.py).
+6. A server does not vote for a former leader that has contradicted the entries committed here, because one of the two
+   has lost acknowledged writes (`Divergence` in state.py).
 7. A server that is still loading its state votes, but gives the other servers two timeouts to replace a leader. After
    that it stands for election too, because it may have the longest log. A server that has given way because of its
    broken links does the same (broken_links.py).
-8. Entries that take long to apply extend the timeout (long_entries.py).
+8. Entries that take long to apply extend the timeout, because a leader sends no heartbeats while it applies one
+   (long_entries.py).
 
 An election goes like this. `tick` asks for pre-votes when the timer is due, and `on_reply` tells the core (core.py)
 when a majority has agreed. The core then calls `campaign`, and the engine makes this server the leader once it has
@@ -41,6 +43,7 @@ class Election:
     def __init__(self, state: RaftState) -> None:
         self._state = state
         self._stage: Literal["none", "pre", "real"] = "none"
+        """Which votes this server is collecting: none, pre-votes, or the votes of the real election."""
         self._voters: set[str] = set()
         """The other voters that have granted their vote in the present stage."""
         self.is_transfer = False
@@ -51,6 +54,7 @@ class Election:
         """When the timeout ends, unless long entries extend it."""
         self._reset_at = state.now
         self._asked_at = state.now
+        """When the present pre-vote began."""
         self._trip_s = 0.0
         """How long the latest successful pre-vote took."""
         # `is_quorum` counts this server in. So a server that is the only voter keeps this deadline, and stands at once.
@@ -62,6 +66,7 @@ class Election:
         """When this server asks for pre-votes, unless it hears a leader before."""
         state = self._state
         # Long entries extend the timeout only while there is a leader that may be busy with one (rule 8).
+        # `leader_gone_until` is above -inf from the evidence of rule 4 until this server hears a leader again.
         if not state.long_entries.latest or state.leader is None or state.leader_gone_until > -inf:
             return self.deadline
         # The timeout grows by the time that this server has itself spent on long entries, or by the time that the
@@ -73,7 +78,8 @@ class Election:
         state, timing = self._state, self._state.timing
         shortest, longest = timing.election_min_s, timing.election_max_s
         if state.now < state.leader_gone_until:
-            # There is no leader to wait for, only votes. They take a round trip and a write.
+            # The leader is known to be dead (rule 4), so the timeout only has to leave time for the votes. They take a
+            # round trip and a write, for which we allow twice the time of the last pre-vote (rule 5).
             shortest = max(timing.heartbeat_s, 2 * self._trip_s)
             longest = 2 * shortest
         self.deadline = state.now + state.rng.uniform(shortest, longest)
@@ -92,11 +98,12 @@ class Election:
         self.deadline = min(self.deadline, state.now + state.rng.uniform(0.0, state.timing.heartbeat_s))
 
     def tick(self) -> bool:
-        """Begin a pre-vote when the timer is due; returns whether it is won at once, for want of other voters."""
+        """Begin a pre-vote when the timer is due. Return True if it is won at once, because no other voter exists."""
         state = self._state
         if state.now < self.due_at or state.engine.is_leader:
             return False
-        # Late answers to the previous request also count for a repeated one, so the pre-vote is timed from the first.
+        # If this repeats a recent pre-vote, a late answer to the first request counts too. So `_asked_at` stays, or
+        # else a long round trip would be measured as a short one.
         if self._stage != "pre" or state.now - self._asked_at > state.timing.election_max_s:
             self._asked_at = state.now
         self.reset()
@@ -114,7 +121,7 @@ class Election:
         return False
 
     def campaign(self, transfer: bool) -> None:
-        """Stand for election in the next term."""
+        """Stand for election in the next term. transfer: the leader has asked for it, so there was no pre-vote."""
         state = self._state
         if self._stage == "pre":
             self._trip_s = state.now - self._asked_at
@@ -129,7 +136,7 @@ class Election:
             state.outbox.promise(peer, self._request(pre=False))
 
     def on_request(self, sender: str, request: VoteRequest) -> None:
-        """Answer a request. If ``moves_term`` says so, its term has been adopted before."""
+        """Answer a request for a vote or a pre-vote. The core has adopted its term if ``moves_term`` said so."""
         if sender in self._state.divergence.leaders:  # rule 6
             self._answer(sender, request, granted=False)
         elif request.pre:
@@ -142,11 +149,14 @@ class Election:
             self._answer(sender, request, self._vote(sender, request))
 
     def moves_term(self, request: VoteRequest) -> bool:
-        """Whether a real request's higher term is to be adopted."""
+        """Whether to adopt a request's higher term. We do not for a pre-vote, or if rule 2 refuses it."""
         return not request.pre and (request.transfer or not self._state.hears_leader())
 
     def on_reply(self, sender: str, reply: VoteReply) -> bool:
-        """Count a vote; returns whether a pre-vote has just been won."""
+        """Count a vote, and return whether a pre-vote has just been won.
+
+        A real vote always returns False. The engine counts it, and the core then asks the engine whether it leads.
+        """
         state = self._state
         if not reply.granted or sender in self._voters or sender not in state.configuration.voters:
             return False
@@ -162,6 +172,7 @@ class Election:
         return False
 
     def _vote(self, sender: str, request: VoteRequest) -> bool:
+        """Decide on a real vote. If rule 2 has kept us from adopting the request's term, the first test refuses it."""
         engine = self._state.engine
         if request.term != engine.term or engine.role != "follower":
             return False

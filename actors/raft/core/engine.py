@@ -12,7 +12,8 @@ quarter of a lone write's time:
 - It accepts entries, because the engine truncates entries that match.
 - It counts acknowledgements, because the engine counts this server before an entry is on its disk.
 
-These are the private names that this file uses, and the reasons:
+These are the private names that this file uses, and the reasons. In the code, a name with two leading underscores has
+the prefix ``_SyncObj``, which Python adds to it. A "row" is a defect in the table of docs/internals/raft.md.
 
 =============================  =======================================================================================
 ``createJournal``              the journal cannot be injected; the module's name is replaced while the engine is built
@@ -48,6 +49,7 @@ from actors.raft.core.journal import Journal
 
 ENGINE_VERSION: Final = "0.3.17"
 _NEVER_S: Final = 1e12
+"""Some 30,000 years. It serves both as a timeout that never ends and as a moment that never comes."""
 _FOLLOWER, _CANDIDATE, _LEADER = 0, 1, 2
 _ROLES = {_FOLLOWER: "follower", _CANDIDATE: "candidate", _LEADER: "leader"}
 
@@ -90,15 +92,16 @@ class _NoTransport(Transport):
 
 
 def _kept_as(name: str) -> Any:
-    """A property that keeps one of the engine's private attributes under a plain name.
+    """A property that redirects one of the engine's private attributes to the plain attribute `name`.
 
-    The guard reads these values dozens of times for each write and the engine seldom, so the engine pays for the
-    property.
+    For example, when PySyncObj sets its ``__raftCurrentTerm``, the value goes into ``term``. A property is slower than
+    an attribute. The guard reads these values dozens of times for each write, so it gets the plain attribute.
     """
     return property(lambda engine: getattr(engine, name), lambda engine, value: setattr(engine, name, value))
 
 
 def _configuration(on_state: Callable[[int, int], None]) -> SyncObjConf:
+    """Settings under which no timer of the engine fires. They differ, because PySyncObj checks their proportions."""
     return SyncObjConf(
         onStateChanged=on_state,
         autoTick=False,
@@ -136,6 +139,7 @@ class Engine(SyncObj):
 
     def __init__(self, self_id: str, journal: Journal) -> None:
         self.is_leader = False
+        # PySyncObj has no parameter for a journal, so we replace its factory while the constructor runs.
         original = syncobj.createJournal
         syncobj.createJournal = lambda journalFile=None: journal
         try:
@@ -146,6 +150,7 @@ class Engine(SyncObj):
         self._journal = journal
 
     def _turned(self, _: int, state: int) -> None:
+        """The engine calls this with its old and its new role, whenever the role changes."""
         self.is_leader = state == _LEADER
 
     # --- overridden -----------------------------------------------------------------------------------------------
@@ -181,7 +186,7 @@ class Engine(SyncObj):
         matches = [self.match_index[peer] for peer in self._SyncObj__otherNodes]
         matches.sort()
         # With this server's own disk, half of the other voters, rounded up, make a majority. `others` is the highest
-        # index that so many have.
+        # index that so many have. For example, if four other voters have 3, 5, 8 and 9, two of them have 8.
         others = matches[len(matches) // 2] if matches else self._journal.last_index
         if others <= self.commit:
             return
@@ -191,10 +196,12 @@ class Engine(SyncObj):
 
     def campaign(self) -> None:
         """Stand for election in the next term, with this server's own vote; a lone voter leads at once."""
+        # The engine has no method for this. It starts an election in a tick, if it believes that it is connected and
+        # that its election timeout has passed. So we arrange both for one tick.
         self._SyncObj__newAppendEntriesTime = _NEVER_S
         self._SyncObj__connectedNodes.update(self._SyncObj__otherNodes)
         self._SyncObj__raftElectionDeadline = -_NEVER_S
-        # The tick starts the election. Only `advance_commit` may commit, so whatever the tick commits is taken back.
+        # A lone voter's tick could also commit entries that are not on disk yet, so the commit index is put back.
         before = self.commit
         self.doTick(0.0)
         self._SyncObj__raftElectionDeadline = 2 * _NEVER_S
@@ -243,6 +250,7 @@ class Engine(SyncObj):
     def reconfigure(self, voters: Iterable[str], standbys: Iterable[str]) -> None:
         """Replicate to these peers and count these voters (this server itself in neither)."""
         wanted_voters, wanted_standbys = set(map(_Peer, voters)), set(map(_Peer, standbys))
+        # These are the engine's own sets of the other voters and of the standbys, and are changed in place.
         others, readonly = self._SyncObj__otherNodes, self._SyncObj__readonlyNodes
         # A peer that stays keeps its progress, also if it gains or loses its vote.
         kept = {
@@ -250,7 +258,8 @@ class Engine(SyncObj):
             for node in (others | readonly) & (wanted_voters | wanted_standbys)
         }
         # A promoted server is removed as a standby before it is added as a voter. In the other order, the engine would
-        # raise KeyError in every tick (row 15).
+        # raise KeyError in every tick, because the removal deletes the server's indexes (row 15). The method for a
+        # standby that disconnects does that for a voter too.
         for node in (readonly - wanted_standbys) | (others - wanted_voters):
             others.discard(node)
             self._SyncObj__lastResponseTime.pop(node, None)

@@ -1,21 +1,23 @@
 """The follower's side of log replication (Raft §5.3), which handles a leader's appends and heartbeats.
 
-The engine would truncate everything after prevLogIdx, even matching and applied entries. If the logs have diverged, it
-would also step back by only one entry per round trip (docs/internals/raft.md, rows 1 and 5). So the engine gets no
-entries. This module compares the logs, and puts only new or conflicting entries into the journal.
+This module compares the logs, and puts only new or conflicting entries into the *journal*, which is the log in memory.
+The *engine*, PySyncObj, gets no entries, because it would truncate even matching and applied ones. After a mismatch, it
+would also step back by only one entry per round trip (docs/internals/raft.md, rows 1 and 5).
 
 1. The follower skips the entries that it already has. If no entry is new, it writes nothing, and acknowledges only as
    far as the append reaches.
 2. The log is truncated only if the leader has a different entry at the same index, and never at or below the commit
    index. A leader whose log differs there has broken Raft's rules. It gets no answer, because any answer would make it
-   ask again at once. In Raft, entries with the same index and term are equal. That is not true if servers have
-   forgotten a term and led it again, so the follower compares the bytes too.
+   ask again at once. In Raft, entries with the same index and term are equal. But servers whose data directories were
+   replaced with older copies can lead a term a second time, so the follower compares the bytes too.
 3. The commit index follows the leader's, but only as far as the follower has compared its log with this term's leader.
    If the news of a commit overtakes the entries, the follower remembers the news until they arrive.
-4. The answer to a mismatch has two indexes. The first is the index before the conflicting term's first entry, but at
-   least the commit index. The second is the last index at which the logs can be equal, because beyond that index the
-   follower does not have what the leader assumes.
-5. The follower accepts nothing more from a leader that would replace committed entries (state.py).
+4. The answer to a mismatch has two indexes. The *hint* says after which entry the leader should try next. It skips the
+   whole conflicting term, but no committed entry. The *end* is the last index up to which the logs can still be equal,
+   and shows the leader whether acknowledged entries were lost. For example, if entry 9 differs and its term here began
+   at entry 6, the hint is 5 and the end is 8.
+5. The follower accepts nothing more from a leader that would replace committed entries, because it may hold the last
+   copy of an acknowledged write (`Divergence` in state.py).
 6. The follower accepts nothing from a log whose level it does not know, because it would apply the entries differently
    from the other servers (storage/levels.py).
 7. The log does not grow while this server pauses for lack of memory (actors/raft/memory/flow_control.py).
@@ -46,13 +48,14 @@ class Follower:
         self.is_paused = False
         """Whether this server takes no new entries for lack of memory (rule 7). The Raft actor sets it."""
         self.room_bytes = inf
-        """How many more bytes of entries this server takes before the Raft actor has measured its memory again."""
+        """How many more bytes of entries this server takes until the Raft actor measures its memory and resets this.
+        One append may take it below 0, so that an entry of any size can get in."""
         self._foreign_level = 0
         """The last level for which a refusal has been logged."""
         self._said_loading = False
         """Whether the last reply has told the leader that this server is loading its state."""
         self._heard_commit = 0, 0
-        """The latest term in which a leader has said what is committed, and the highest index that it has named."""
+        """The highest (term, commit index) that a leader has named. The index may be beyond this log (rule 3)."""
 
     def hear_commit(self, index: int) -> None:
         """This term's leader says that everything up to ``index`` is committed (rule 3)."""
@@ -75,19 +78,19 @@ class Follower:
             self.report()
 
     def loaded(self) -> None:
-        """The state is loaded, so this server may be handed the lead."""
+        """End the loading of the state. A leader that was told of it is told at once that it may now hand over."""
         self._state.loads_until = 0
         if self._said_loading:
             self.report()
 
     def report(self, *, link_broke: bool = False) -> None:
-        """Tell the leader now what the answer to its next heartbeat would."""
+        """Send the leader this server's condition now, without waiting for a heartbeat to answer."""
         state = self._state
         if state.leader is not None and not state.engine.is_leader and state.leader not in state.divergence.leaders:
             self._answer_round(state.leader, 0, link_broke=link_broke)
 
     def serves_at(self, leader: str, level: int) -> bool:
-        """Whether this server can take the entries of a leader at this level. If it cannot, it says why once."""
+        """Note the leader's level, and return whether this release can take entries of it (rule 6). Log once if not."""
         state = self._state
         state.leaders_level = level
         if SERVED_LEVEL <= level <= state.known_level:
@@ -98,7 +101,7 @@ class Follower:
         return False
 
     def on_append(self, leader: str, append: Append) -> None:
-        """Compare, append what is new, answer."""
+        """Compare an append with the log, add the new entries, and acknowledge them once they are on disk."""
         state = self._state
         if leader in state.divergence.leaders:
             return
@@ -125,7 +128,7 @@ class Follower:
         state.outbox.promise(leader, AppendReply(state.engine.term, append.sequence, True, end))
 
     def on_heartbeat(self, leader: str, heartbeat: Heartbeat) -> None:
-        """Learn the leader's commit index, as far as our log is known to be its log."""
+        """Learn the leader's commit index (rule 3) and how far it has applied the log, and answer if asked."""
         state = self._state
         state.commit_stalled_s = heartbeat.stalled_s
         if leader in state.divergence.leaders:
@@ -162,7 +165,10 @@ class Follower:
         state.outbox.send(leader, reply)
 
     def takes_snapshot(self, leader: str, chunk: SnapshotChunk) -> bool:
-        """Whether a leader's snapshot follows from the entries that are committed here, as far as can be told."""
+        """Whether a leader's snapshot may be accepted (rule 5).
+
+        It contradicts this log if its last entry is committed here with another term. Nothing else can be checked.
+        """
         state = self._state
         if leader in state.divergence.leaders:
             return False
@@ -210,7 +216,7 @@ class Follower:
         state.outbox.promise(leader, AppendReply(state.engine.term, append.sequence, False, hint, end))
 
     def _diverge(self, leader: str, term: int, index: int) -> None:
-        """The leader's log contradicts what is committed here."""
+        """Record that the leader's log contradicts the committed entry at `index` (rule 5), and tell the operator."""
         state = self._state
         name = state.configuration.name_of(leader)
         state.divergence.begin(

@@ -1,7 +1,8 @@
 """Holds the log in memory, and tracks which part of it is not on disk yet.
 
-The engine writes to this ``Journal``. The journal turns the changes into numbered writes, which the Raft actor sends to
-raft.db, and records how far the log is durable (docs/internals/raft.md, row 22).
+The journal turns all changes into numbered writes, which the Raft actor sends to raft.db, and records how far the log
+is durable. The *engine*, PySyncObj, would sync nothing (docs/internals/raft.md, row 22), so it gets this ``Journal`` in
+place of its own. That is why some methods have PySyncObj's names. The *guard* is the rest of this folder.
 
 1. ``_log[0]`` is the *anchor*, which is the last entry that has been dropped. Only its index and term are known. The
    anchor of a fresh log is (1, 0) on every server, so the logs of a new cluster match from the start.
@@ -36,8 +37,9 @@ ENTRY_OVERHEAD_BYTES = 200
 class _Unsaved(Struct):
     """What the next write must carry.
 
-    `hard_state` and `commit` say whether those have changed. `first_index` is the first new entry. `stage` has chunks
-    of a leader's snapshot, and `source` identifies that snapshot if its first chunk is among them.
+    `hard_state` and `commit` say whether those have changed. The write deletes the entries from `truncate_from` on, and
+    then appends those from `first_index` to the end of the log. `stage` has chunks of a leader's snapshot, and `source`
+    identifies that snapshot if its first chunk is among them. None means that there is nothing new.
     """
 
     hard_state: bool = False
@@ -52,7 +54,7 @@ class _Unsaved(Struct):
 
 
 class _Issued(Struct):
-    """A write that is under way: what is durable once it is done."""
+    """A write that is under way. Once it is done, the log is durable up to `last_index`."""
 
     sequence: int
     last_index: int
@@ -70,7 +72,7 @@ class Journal(EngineJournal):
         """Which run of the Raft actor this is. The persistence actor refuses the writes of earlier runs."""
         self._log: list[Entry] = [(NO_OP, loaded.anchor_index, loaded.anchor_term), *loaded.entries]
         self.anchor_index = loaded.anchor_index
-        """The index that the entries here follow."""
+        """The index of the anchor (rule 1). The entry with index i is at `_log[i - anchor_index]`."""
         self.last_index = self._log[-1][1]
         self._term = loaded.hard_state.term
         self._voted_for = loaded.hard_state.voted_for
@@ -82,9 +84,9 @@ class Journal(EngineJournal):
         self.written_sequence = 0
         """The number of the last write that is on disk."""
         self.issued_sequence = 0
-        """The number of the last write that was handed out. Those in between are in `_issued`."""
+        """The number of the last write that `take_write` has returned. `_issued` has those that are not on disk yet."""
         self._hard_state_in = 0
-        """The last write that holds a term and a vote."""
+        """The number of the last write that holds a term and a vote."""
         self.durable_index = self.last_index
         """The index up to which the log is on disk (rule 3)."""
         self.is_write_due = False
@@ -117,14 +119,16 @@ class Journal(EngineJournal):
     def agrees(self, index: int, term: int, crc: int = 0) -> bool:
         """Whether a log with an entry of this term at this index can equal ours up to there.
 
-        Of entries before the anchor only this is known: terms never fall along a log. crc: the entry's checksum, or 0.
+        An entry before the anchor is gone, so we know only that its term was at most the anchor's. `crc` is the
+        checksum of the other log's entry. It is compared unless it is 0, or our entry is the anchor, whose bytes are
+        gone.
         """
         if index < self.anchor_index:
             return term <= self.anchor_term
         return self.term_at(index) == term and (not crc or self.checksum_at(index) in (0, crc))
 
     def contains(self, entry: Entry) -> bool:
-        """Whether our log has, or can have had, this very entry."""
+        """Whether our log has this entry with the same bytes. For a dropped entry, only the term can be checked."""
         data, index, term = entry
         if not self.agrees(index, term):
             return False
@@ -152,7 +156,10 @@ class Journal(EngineJournal):
         return sum(map(len, map(itemgetter(0), entries))) + ENTRY_OVERHEAD_BYTES * len(entries)
 
     def before_tail(self, index: int, entries_max: int, bytes_max: int) -> int:
-        """The earliest index such that the entries after it, up to ``index``, stay within both limits."""
+        """Return the index just before the longest run of entries that ends at ``index`` and is within both limits.
+
+        For example, if entries 98 to 100 fit and entry 97 does not, the result for ``index`` 100 is 97.
+        """
         first = max(index - entries_max, self.anchor_index)
         for data, at, _ in reversed(self.entries(first + 1, index)):
             bytes_max -= len(data)
@@ -161,7 +168,7 @@ class Journal(EngineJournal):
         return first
 
     def first_index_of_term(self, index: int) -> int:
-        """The first index after the anchor whose entry has the term of the one at ``index`` (conflict hint, row 5)."""
+        """The first index after the anchor whose entry has the same term as the entry at ``index``."""
         term = self.term_at(index)
         first = index
         while first - 1 > self.anchor_index and self.term_at(first - 1) == term:
@@ -248,7 +255,7 @@ class Journal(EngineJournal):
     # --- what the guard changes ---------------------------------------------------------------------------------------
 
     def fill_no_op(self, data: bytes) -> Entry:
-        """Replace the no-op that the engine has just appended, which nobody has seen yet; returns the new entry."""
+        """Put other bytes into a new leader's no-op, before it is written or sent. Return the new entry."""
         no_op, index, term = self._log[-1]
         if no_op != NO_OP or self._unsaved.first_index is None:
             raise AssertionError(f"entry {index} is no fresh no-op")
@@ -260,7 +267,10 @@ class Journal(EngineJournal):
         self.is_write_due |= self._unsaved.commit
 
     def take_level(self, level: int) -> None:
-        """Save the level of the configuration in force when it changes; the first call says what is on disk."""
+        """Note the cluster's level, and save a change, so that a release which lacks the level will not open raft.db.
+
+        The first call, while `_level` is 0, passes the level that was loaded from disk, so it saves nothing.
+        """
         if level != self._level and self._level:
             self._unsaved.level = level
         self._level = level
@@ -291,7 +301,10 @@ class Journal(EngineJournal):
         self._unsaved.stage.clear()
 
     def install_snapshot(self, snapshot: SnapshotSave) -> None:
-        """Take a leader's snapshot: a tail that matches it stays, anything else goes (Raft §7)."""
+        """Make a leader's snapshot the new beginning of the log (Raft §7).
+
+        If this log has the snapshot's last entry, the later entries stay. Otherwise `discard_log` is set, and all go.
+        """
         if snapshot.discard_log:
             self._log = [(NO_OP, snapshot.index, snapshot.term)]
             self.anchor_index = self.last_index = snapshot.index
@@ -308,6 +321,7 @@ class Journal(EngineJournal):
         self._commit = max(self._commit, snapshot.index)
 
     def _drop_to(self, index: int) -> None:
+        """Drop the entries up to ``index``, which becomes the anchor."""
         term = self.term_at(index)
         if term is None:
             raise AssertionError(f"no entry {index} to compact the log to")
@@ -319,12 +333,15 @@ class Journal(EngineJournal):
 
     @property
     def next_promise(self) -> int:
-        """The sequence number of the write that makes the current state durable."""
+        """The number of the write that makes the current state durable: the next if one is due, and else the last."""
         return self.issued_sequence + self.is_write_due
 
     @property
     def can_wait(self) -> bool:
-        """Whether the next write may be put off. A snapshot must reach the disk before chunks are staged or read."""
+        """Whether the next write may wait for the one under way, so that more changes share its sync.
+
+        A write with a snapshot or chunks may not, because it has to reach the disk before chunks are staged or read.
+        """
         return self._unsaved.snapshot is None and not self._unsaved.stage
 
     def take_write(self) -> RaftWrite | None:
@@ -337,6 +354,7 @@ class Journal(EngineJournal):
         self._issued.append(_Issued(self.issued_sequence, self.last_index))
         if unsaved.hard_state:
             self._hard_state_in = self.issued_sequence
+        # A snapshot may have dropped the first new entries since, and the write then begins after the anchor.
         first = unsaved.first_index
         return RaftWrite(
             incarnation=self._incarnation,

@@ -1,14 +1,16 @@
 """Finds peers that answer the leader but store no entries, because their disk hangs, is full or is far too slow.
 
-Such a peer does not help to commit anything, so it counts as failed, like a silent peer. The leader judges a peer by
-its acknowledgements, which every release sends.
+Such a peer does not help to commit anything, so it counts as failed, like a silent peer. The leader judges a peer only
+by its acknowledgements. That needs no report from the peer, so it works with every release.
 
-1. A peer is *stalled* if it lacks a committed entry, and has stored nothing for the time after which a write counts as
-   stuck (stuck_disk.py). A peer that stores too slowly is stalled once it is ``BEHIND_S`` behind.
+1. A peer is *stalled* if it lacks a committed entry, and has stored nothing for ``STUCK_TIMEOUTS`` election timeouts. A
+   peer that stores too slowly is stalled once it is ``BEHIND_S`` behind.
 2. Time counts only while a majority is storing entries. So if all disks stall together, no peer is blamed.
-3. An idle cluster does not show whether its disks work. The leader then appends an empty entry as a *probe*.
-4. Each chunk of a snapshot counts as progress, and may take ``CHUNK_S``. The first chunk gets no extra time if the
-   log has merely moved on while the peer stored nothing.
+3. An idle cluster does not show whether the other disks work. So before the leader blames a peer there, it appends an
+   empty entry as a *probe*, and waits for its commit.
+4. Each chunk of a snapshot counts as progress, and may take ``CHUNK_S``. But a peer may need the snapshot only because
+   its disk hung while the log moved on. So the first chunk gets that time only if the peer has been away, or has stored
+   no entry under this leader.
 5. A peer stays stalled until it keeps up again. An occasional acknowledgement is not enough.
 6. A pause for lack of memory (actors/raft/memory/flow_control.py) may take ``CHUNK_S`` too.
 
@@ -48,10 +50,14 @@ class StalledPeers:
         self._waited_s = 0.0
         """How long entries have waited for a majority, with none committed."""
         self._probe_index = 0
+        """The index of the latest probe."""
         self._probed_at = -inf
 
     def look(self) -> bool:
-        """Judge every peer; returns whether that needs a probe. To be called once a heartbeat."""
+        """Judge every peer, and return whether that needs a probe. To be called once a heartbeat.
+
+        This also sets `state.commit_stalled_s`, which heartbeats, `health` and broken_links.py use.
+        """
         state = self._state
         commit = state.engine.commit
         # A pause of this server does not count against the peers.
@@ -59,6 +65,7 @@ class StalledPeers:
         self._looked_at = state.now
         has_committed = commit > self._commit
         self._commit = commit
+        # A majority is storing if it has committed something since the last look, or has nothing left to store.
         majority_stores = has_committed or commit == state.journal.last_index
         self._waited_s = 0.0 if majority_stores else self._waited_s + period_s
         state.commit_stalled_s = int(self._waited_s)
@@ -68,7 +75,8 @@ class StalledPeers:
             self._note_progress(peer, lag)
             is_silent = state.now - progress.last_ack > state.timing.election_max_s
             if is_silent or self._waited_s > self._stuck_s:
-                # A silent peer has failed anyway. It gets its full time to catch up when it is back.
+                # A silent peer has failed anyway, and nobody is blamed while the majority is stuck too (rule 2). In
+                # both cases, the peer gets its full time to catch up afterwards.
                 lag.idle_s = lag.behind_s = 0.0
                 lag.may_need_snapshot |= is_silent
             elif majority_stores and lag.match < commit:
@@ -77,7 +85,8 @@ class StalledPeers:
                 if lag.is_stalled or not self._is_overdue(progress):
                     continue
                 # The peer is blamed only if the other disks are known to work, by a new commit or by a committed probe.
-                # One probe is enough, because a probe for each probe that a slow peer lacks would never end.
+                # If the last entry is a probe, we append no other. A slow peer would lack each new probe in turn, and
+                # the probing would never end.
                 if has_committed or commit == self._probe_index:
                     self._stall(peer, lag)
                 else:
@@ -95,6 +104,7 @@ class StalledPeers:
     def stored_s_ago(self, peer: str) -> float:
         """How long ago the peer last acknowledged a new entry; infinity if it has not in this term."""
         lag = self._leader.progress[peer].lag
+        # `lag` is only as recent as the last look, so a higher match index means that an entry was just stored.
         return 0.0 if self._state.engine.match_index[peer] > lag.match else self._state.now - lag.stored_at
 
     def _note_progress(self, peer: str, lag: Lag) -> None:
@@ -112,6 +122,7 @@ class StalledPeers:
             lag.may_need_snapshot = True
         lag.match, lag.chunks = match, chunks
         if match >= lag.goal:
+            # The peer keeps up if it has every committed entry, or has reached this goal quickly.
             if lag.is_stalled and (match >= commit or lag.behind_s <= self._stuck_s):
                 lag.is_stalled = False
                 _log.info("%s is storing entries again, and has caught up", state.configuration.name_of(peer))

@@ -3,7 +3,8 @@
 `Divergence` and `StoreQuarantine` are the two reasons for which a server doubts its own data: a leader contradicts its
 log, or its store differs from the majority's. `Freshness` gives the age of a stale read. `DurableOutbox` holds messages
 back until what they say is on disk. The *engine* is PySyncObj (engine.py), and the *journal* is the log in memory
-(journal.py). A *dispute* is a difference between the servers' stores that no majority could settle (lineage.py).
+(journal.py). A *dispute* is a difference between the servers' stores that no majority could settle (lineage.py). The
+*driver* is the Raft actor, or the simulator in its place.
 """
 
 from collections import deque
@@ -27,8 +28,8 @@ from storage.levels import SERVED_LEVEL, allowed_level
 class Divergence:
     """Whether leaders contradict what is committed on this server.
 
-    By Raft a leader has everything that is committed. If one has not, a data directory, this server's or that of
-    others, was put back from an older copy. No server can know which of them it was, but a majority settles it:
+    Raft guarantees that a leader has every committed entry. If a leader lacks one, some data directory was replaced
+    with an older copy. No server can know whether it was its own or those of others, but a majority settles it:
 
     1. This server accepts nothing from such a leader, not even a snapshot, because this server may hold the last copy
        of an acknowledged write.
@@ -71,7 +72,7 @@ class StoreQuarantine:
     why: str = ""
     """A line for people; "" while the store is served."""
     resync_from: int | None = None
-    """The lowest index of a snapshot that can resync it. None until the files are kept as evidence, and afterwards."""
+    """In the second stage, the lowest index of a snapshot that may replace the store. None at all other times."""
     is_resynced: bool = False
     """A leader's snapshot is installed, but not restored yet."""
 
@@ -98,10 +99,12 @@ class StoreQuarantine:
 class Freshness:
     """How old the state of a server may be: the age of a stale read. A leader also keeps one for each peer.
 
-    A follower was fresh at the moment it heard from its leader what is committed, once it has applied all of that. So a
-    server that hears its leader and gets no entries ages too. A leader that is cut off does not know at once that
-    others commit without it, nor does a follower that hears it alone. It steps down within an election timeout, and an
-    age can be too small by as much.
+    The age counts from `fresh_at`. For example, a follower hears at 10:00 that entry 7 is committed, and applies that
+    entry at 10:02. Its `fresh_at` then becomes 10:00, because it knows nothing of later commits. So a server also ages
+    if it hears its leader but gets no entries.
+
+    A leader that is cut off does not know at once that others commit without it, and neither does a follower that hears
+    only that leader. The leader steps down within an election timeout, so an age can be too small by that much.
     """
 
     fresh_at: float = -inf
@@ -123,13 +126,16 @@ class Freshness:
         self._waiting = self._waiting or self._latest
 
     def committed(self, now: float, before: int, commit: int) -> None:
-        """Called when the commit index has advanced while this server leads."""
+        """As the leader, note that the commit index has advanced from `before` to `commit`.
+
+        If `before` is applied, this server has had every committed entry until this very moment.
+        """
         if before <= self.applied_index:
             self.fresh_at = now
         self.heard(now, commit)
 
     def applied(self, index: int) -> None:
-        """The state machine has everything up to ``index``."""
+        """Note that ``index`` is applied. The age then counts from when the newest covered commit was heard."""
         self.applied_index = index
         if self._latest[0] <= index:
             self.fresh_at, self._waiting = max(self.fresh_at, self._latest[1]), None
@@ -174,12 +180,14 @@ class DurableOutbox:
         self._journal = journal
         self._plain: list[tuple[str, object]] = []
         self._promises: deque[tuple[int, str, object]] = deque()
+        """Each is (the number of the write that it waits for, peer, message)."""
         self.waits_for: float = inf
-        """The write after which a message may leave; infinity when there is none."""
+        """The number of the earliest write that a message waits for, so the driver need not call `take` before that is
+        on disk. It is 0 if a message may leave now, and infinity if the outbox is empty."""
         self.is_mute = False
-        """The disk refuses writes: promises are dropped, as if they were lost on the way."""
+        """Whether new promises are dropped, as if they were lost, because this server is halted (core.py)."""
         self.is_silent = False
-        """This leader gives way, so all its messages are dropped (broken_links.py)."""
+        """Whether all messages are dropped, because this leader wants the others to elect another (broken_links.py)."""
 
     def send(self, peer: str, message: object) -> None:
         """Send a message that promises nothing, as soon as its term is on disk."""
@@ -229,19 +237,21 @@ class RaftState:
     snapshot: SnapshotSave | None = None
     """The last snapshot, without its chunks: those are on disk only."""
     leader: str | None = None
+    """The id of this term's leader, which may be this server, or None if none is known."""
     leader_heard_at: float = -inf
     leader_gone_until: float = -inf
-    """Until then the leader's process is taken for dead, because its port refused a connection."""
+    """Until then the leader's process is taken for dead, because its port refused a connection. The value stays after
+    that time, and returns to -inf only when a leader is heard."""
     leader_applied: int = 0
     """How far the leader had applied the log when it sent its last heartbeat."""
     news_wanted_until: float = -inf
-    """Clients of this server watch, or have read lately (actors/raft/turn.py)."""
+    """Until then, this follower asks the leader to delay entries only briefly, because clients watch or read here."""
     commits_wanted_until: float = -inf
-    """Clients of this server have made local reads lately."""
+    """Until then, this follower asks for entries and commits at once, because replicated calls read its copy."""
     verified_index: int = 0
     """As follower: up to here our log is known to equal the log of this term's leader; 0 in a new term."""
     loads_until: int = 0
-    """After a start or a leader's snapshot, the index up to which the state has yet to be loaded; then 0."""
+    """After a start or a leader's snapshot, this server is *loading* until it has applied this index. 0 otherwise."""
     commit_stalled_s: int = 0
     """How long the leader's entries have waited with none committed, as of its last heartbeat."""
     holds_back_until: float = -inf
@@ -255,7 +265,8 @@ class RaftState:
     heard_dispute: Dispute | None = None
     """The dispute in the leader's last result of a comparison. The configuration gets it only later."""
     may_serve: Callable[[], bool] | None = None
-    """With a backup target: whether this server may take it that its cluster has no successor."""
+    """Tells whether the backup target has recently confirmed that no other cluster has replaced this one. It is None on
+    a server without a target."""
 
     @property
     def is_closed(self) -> bool:
@@ -298,7 +309,7 @@ class RaftState:
     @property
     def offered_level(self) -> int:
         """The highest level that this server agrees to. A limit cannot lower the level that the cluster has reached."""
-        # A `max_level` of 0 means that there is no limit, and is passed on as 0.
+        # `allowed_level` takes the lower of the two, unless the first is 0, which means that there is no limit.
         return allowed_level(self.max_level and max(self.max_level, self.cluster_level), self.known_level)
 
     def why_no_entries(self, leader: str) -> str:
@@ -318,7 +329,7 @@ class RaftState:
 
     @property
     def is_fresh(self) -> bool:
-        """Whether the log and everything before it are empty."""
+        """Whether this server has neither a snapshot nor an entry. This has nothing to do with `freshness`."""
         return self.snapshot is None and self.journal.last_index == self.journal.anchor_index
 
     @property
@@ -332,7 +343,10 @@ class RaftState:
         return [s.id for s in self.configuration.servers if s.id != self.self_id]
 
     def hears_leader(self) -> bool:
-        """Whether a leader was heard within the smallest election timeout: then no vote is given (row 8)."""
+        """Whether this server leads, or has heard a living leader within the smallest election timeout.
+
+        It then votes for nobody else, so that a server which was cut off cannot depose the leader (election.py).
+        """
         if self.engine.is_leader:
             return True
         if self.leader is None or self.now < self.leader_gone_until:
@@ -341,7 +355,7 @@ class RaftState:
 
     def leader_allowance_s(self) -> float:
         """How much longer than usual the leader may be silent, because it may still be applying a long entry."""
-        # `leader_gone_until` is reset only when a leader is heard, so a dead leader gets no allowance even after then.
+        # A leader whose port has refused a connection is not busy but dead, so it gets none until it is heard again.
         return 0.0 if self.leader_gone_until > -inf else self.long_entries.allowance_s(self.leader_applied)
 
     def reconfigured(self) -> None:

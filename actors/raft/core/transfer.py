@@ -3,12 +3,15 @@
 During a transfer, the leader accepts no proposals. It waits until the target has the whole log, and then asks the
 target to stand for election. The target's vote requests mention the transfer, so voters grant them although they still
 hear from a leader. The leader gives up and continues to serve after one election timeout, or as soon as it knows that
-the target's process is gone. The engine's own transfer is not used, because it refuses while any entry is in flight
+the target's process is gone. PySyncObj's own transfer is not used, because it refuses while any entry is in flight
 (docs/internals/raft.md, row 11).
 
 If a leader were still loading its state, every call would have to wait. So only a stopping leader hands over to a
 loading server, and a loading server that wins an election passes the leadership on. The same goes for a server that is
-behind with applying the log (`Freshness.is_behind`), as a slow server is after an import or the build of an index.
+*behind*, which means that it applies entries more than an election timeout late, as a slow server does after an import.
+
+There are three ways to hand over. `begin` starts the orderly transfer above, and `pass_on` calls it for a leader that
+is loading or behind. `ask_successor` waits for nothing, and is for a leader that has to step down at once.
 """
 
 from math import inf
@@ -33,7 +36,7 @@ class Transfer:
         self._leader = leader
         self.attempt: _Attempt | None = None
         self._gone_at: dict[str, float] = {}
-        """When there was evidence that a peer's process is dead."""
+        """By peer: when its port last refused a connection, which shows that its process is dead."""
 
     @property
     def is_under_way(self) -> bool:
@@ -56,6 +59,7 @@ class Transfer:
         chosen = target or successor
         if self._leader.progress[chosen].is_in_quarantine:
             return f"{state.configuration.name_of(chosen)} cannot lead until its store is resynced"
+        # A target that the caller has named is tried even if it has been silent. The attempt may then run out of time.
         if not target and not self._is_heard(successor):
             return "no other voter answers"
         if self._leader.progress[chosen].lag.is_stalled:
@@ -65,13 +69,14 @@ class Transfer:
         if self._leader.progress[chosen].is_behind and not is_stopping:
             return f"{state.configuration.name_of(chosen)} cannot lead until it has applied its log"
         self.attempt = _Attempt(chosen, state.now + state.timing.election_max_s)
-        self._leader.hurry(self.attempt.target)
+        self._leader.hurry(self.attempt.target)  # The target needs the whole log, so no entry may be delayed.
         return ""
 
     def pass_on(self, index: int) -> None:
         """Hand over if the best other voter has answered a heartbeat, and has applied the log up to this index.
 
-        A leader that is still catching up calls this at each tick.
+        A leader that is loading or behind calls this at each tick, so it does not matter if `begin` refuses. Until a
+        voter has answered a heartbeat, the leader does not know whether that voter is loading too.
         """
         successor = self.successor()
         if self.attempt is None and successor is not None:
@@ -84,7 +89,7 @@ class Transfer:
         return max(self._state.configuration.voters - {self._state.self_id}, key=self._fitness, default=None)
 
     def ask_successor(self) -> None:
-        """Ask the best other voter to campaign at once. It may lose: its log need not be the longest."""
+        """Ask the best other voter to campaign at once. It may lose, because it may lack the latest entries."""
         successor = self.successor()
         if successor is not None:
             self._state.outbox.send(successor, TimeoutNow(self._state.engine.term))
@@ -106,7 +111,7 @@ class Transfer:
             self.attempt = None
 
     def flush(self) -> None:
-        """Ask the target to campaign once it has the whole log."""
+        """Ask the target to campaign once it has the whole log. Each later turn asks again, in case that was lost."""
         attempt, state = self.attempt, self._state
         if attempt is None or attempt.target not in self._leader.progress:
             return
@@ -114,10 +119,10 @@ class Transfer:
             state.outbox.send(attempt.target, TimeoutNow(state.engine.term))
 
     def _fitness(self, peer: str) -> tuple[bool, bool, int, float, str]:
-        """The key by which successors are ranked.
+        """The key by which successors are ranked, where the highest is the best.
 
-        Best is a voter that answers, has a sound store and a working disk. Next it counts whether it has caught up with
-        applying, then the length of its log, and then how near it is.
+        It matters most that a voter answers, has a sound store and has a working disk. Among those, we prefer one that
+        is neither loading nor behind, then the longest log, and then the shortest round trip. The id breaks a tie.
         """
         progress = self._leader.progress[peer]
         is_fit = self._is_heard(peer) and not progress.is_in_quarantine and not progress.lag.is_stalled

@@ -205,16 +205,18 @@ class KeyringActor(Actor):
         }
 
     @handles(KeysStep)
-    async def on_step(self, msg: KeysStep, sender: Sender) -> Json:
+    async def on_step(self, msg: KeysStep, sender: Sender) -> Json | ErrorReply:
         """Take a member to a stage, and answer with its keys or with a refusal, which ends the operator's rotation.
 
-        A member that does not answer has not refused.  That AskError is not caught here, so this actor is restarted,
-        and the command gets an error after which it tries again.
+        A member that does not answer has not refused, so the command gets an error after which it tries again.
         """
         try:
             report = await self._step(msg)
         except (QuorateError, RemoteError) as error:
             return Json({"ok": False, "reason": error.text if isinstance(error, RemoteError) else str(error)})
+        except AskError as error:
+            # The name tells the gateway that the outcome is unknown.  It takes any other name for a refusal.
+            return ErrorReply("ActorDied", f"the member has not confirmed the step: {error}")
         return Json(self._row(report))
 
     async def _step(self, msg: KeysStep) -> KeysReport:

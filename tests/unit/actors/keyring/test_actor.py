@@ -14,7 +14,7 @@ from actors.gossip.messages import MemberChanged, MembersRequest, MembersView
 from actors.keyring.actor import KeyringActor
 from actors.keyring.keyring import Keyring, proof_of
 from actors.keyring.messages import KeysList, KeysOffer, KeysReport, KeysRequest, KeysStep, UseRing
-from actors.runtime.actor import Actor, Context, RemoteError, Sender, handles
+from actors.runtime.actor import Actor, ActorDied, Context, RemoteError, Sender, handles
 from storage.disk.keyring_file import KeyringWrite, KeyringWritten
 from tests.unit.actors.keyring.sample_keys import INSTALLED, NEW, OLD, OTHER, SETTLED_NEW, SETTLED_OLD, USING
 from tests.unit.actors.runtime.harness import Stage, linked
@@ -250,3 +250,15 @@ async def test_a_dead_member_that_had_the_address_of_this_server_is_not_asked() 
         server.stage.tell("keys", MemberChanged(server.member("c"), "failed"))
         await asyncio.sleep(3)
         assert server.stage.row("keys")["restarts"] == 0
+
+
+@story
+async def test_a_silent_member_fails_the_step_but_not_the_actor() -> None:
+    """The command tries again, and a few crashes in a row would stop this healthy server."""
+    async with Play() as play:
+        play.moved["b"] = "nowhere"
+        entry = play.servers["a"]
+        for _ in range(5):
+            with pytest.raises(ActorDied, match="has not confirmed the step"):
+                await entry.step("b", "installed", OLD)
+        assert (await entry.step("c", "installed", OLD))["stage"] == "installed"

@@ -1,8 +1,9 @@
 """Makes the parts that the Raft actor shares with its apply loop, its waiting reads and its status.
 
-The parts are made in the order in which they need each other. `send` sends (server id, message) pairs to other servers.
-`loaded_keyspace` gives the store's keys, or None while they are loading. The folder's `__init__.py` says what each part
-does.
+The *core* is the Raft algorithm, and the *applier* applies committed entries to the state machine. The other parts are
+made here, in the order in which they need each other. `send` sends (server id, message) pairs to other servers.
+`loaded_keyspace` gives the store's keys, or None while they are loading, whereas `applier.keyspace` gives whatever keys
+the applier has at the moment.
 """
 
 import time
@@ -50,6 +51,7 @@ class RaftParts:
         self.quota = Quota(config.quota)
         now = context.now
         self.headroom = Headroom(identity.memory if config.memory_guard else None)
+        """Measures this server's own free memory."""
         self.snapshots = SnapshotMaker(context, core, applier, config.raft_timing, applier.keyspace, self.headroom)
         self.comparison = Comparison(
             core,
@@ -59,17 +61,24 @@ class RaftParts:
             send=lambda peer, message: send([(peer, message)]),
             make_snapshot=self.snapshots.make,
         )
+        """Compares this server's state with the other replicas."""
         self.restoring = Restoring(core, applier, context.reply, has_target=bool(config.backup_to))
+        """Refuses clients until a new cluster has restored its backup."""
         self.wall_clock = WallClock(core, applier, lambda: time.time_ns() // 1_000_000, now)
         # The other actors date backups by this function, which corrects the machine's clock to the cluster's time.
         identity.time_of_day = lambda: time.time() - self.wall_clock.error_s()
+        # Leases end by the log's time, which only ever advances, whereas keys expire by the wall clock's time of day.
         log_clock = LogClock(core, applier, self.wall_clock)
         self.scheduler = BackgroundScheduler(core, applier, log_clock, self.wall_clock)
+        """Appends the leader's own entries, for deadlines and background work."""
         self.guard = MemoryGuard(
             core, config, loaded_keyspace, send, now, machine=lambda: applier.machine, meter=identity.memory
         )
+        """Refuses the commands for which a majority of the voters has no memory."""
         self.sizes = TableSizes(context, loaded_keyspace, self.quota, self.guard)
         self.instance_sizes = InstanceSizes(context, loaded_keyspace, self.quota)
         self.duplicates = DuplicateWatch(context, loaded_keyspace)
+        """Finds the rows that break a unique index because they are older than it."""
         self.rules = UniqueBackfill(loaded_keyspace)
+        """Gives each unique index of a class to the instances that lack it."""
         self.proposals = Proposals(core, applier, log_clock, self.scheduler, now, self.guard)

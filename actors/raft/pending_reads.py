@@ -1,11 +1,15 @@
 """Keeps the reads and watches that Raft cannot answer yet.
 
 A linearizable read waits until the core has confirmed which index the answer must include. A stale read waits only
-while a starting server loads its state. A watch waits until further entries are applied.
+while a starting server loads its state. A *watch* here is not a client's watch of keys. It is a long poll from the
+`Node` that runs this server, and waits until the leader changes or further entries are applied.
 
 A query is a pair of the gateway's *key* for the request, and the query's bytes. A batch of linearizable queries gets a
 number, its *token*, which the core returns together with the index. The applier (apply/applier.py) then answers them
 once that index is applied. A request for a snapshot waits for an index in the same way.
+
+`LocalReads` is not used in this file. It is the interface through which the Raft actor takes reads from clients on the
+same machine, without a detour through the gateway.
 """
 
 from collections.abc import Sized
@@ -45,7 +49,8 @@ class PendingReads:
         self._restoring, self._comparison, self._snapshots = parts.restoring, parts.comparison, parts.snapshots
         self.loading: Loading | None = Loading(parts.core, parts.applier, parts.context.now())
         """Holds the stale reads during the start. The Raft actor sets it to None when the state is loaded."""
-        # Without a leader no message may come, so this timer brings the turn in which the wait ends.
+        # Stale reads wait for a leader for `patience_s` at most. Without a leader no message may come, so this timer
+        # brings the turn in which that wait ends.
         parts.context.after(self.loading.patience_s + TIMER_SLACK_S, RaftContinue())
         self._reads: dict[int, list[Query]] = {}
         """Linearizable queries that wait for an index, by the token that the core knows them by."""
@@ -53,20 +58,24 @@ class PendingReads:
         """The callers that have asked for a snapshot, also by token."""
         self._read_token = 0
         self.watches: list[tuple[Sender, float, float]] = []
-        """Watches of the node, each with the index that it has seen and its deadline."""
+        """Each watch's sender, the applied index that it has seen, and its deadline. The index is infinity for a watch
+        that waits only for a change of leader."""
 
     def begin(self, read: Read) -> None:
         """Answer the queries that this server can answer alone, and ask the core for an index for the others."""
         if self.loading:
-            read = self.loading.hold(read)
+            read = self.loading.hold(read)  # This keeps the stale queries, and returns the others.
+        # `is_over` is a cached answer, which spares every later read the call.
         if not self._restoring.is_over and self._restoring.refuses_clients():
             for key, _, consistency in read.batch:
                 # The founders have yet to restore their backup. With "no_leader" the gateway keeps the read and tries
-                # again, but a local read must not wait, so it gets a code that ends it.
+                # again. A read with the consistency LOCAL must not wait, so it gets "diverged", the code for a copy
+                # that may not be read.
                 self._applier.refuse([key], "diverged" if consistency == LOCAL else "no_leader", NOT_RESTORED.encode())
             return
         core = self._core
         core.state.now = self._context.now()
+        # A server whose state was found to differ from the other replicas leaves most reads to the leader.
         differs = core.state.self_id in self._comparison.differences
         if linearizable := answer_local(read, core, self._applier, differs=differs):
             self._read_token += 1
@@ -99,16 +108,17 @@ class PendingReads:
         now = self._context.now()
         self.watches.append((sender, inf if msg.applied is None else msg.applied, now + msg.wait_s))
         if msg.applied is not None:
-            # This asks the leader not to delay this server's entries for long.
+            # A leader may delay entries to followers that the quorum does not need. This asks it not to delay this
+            # server's entries for long, because somebody is waiting to see them.
             self._core.state.news_wanted_until = now + NEWS_S
 
     def wake(self, *, everybody: bool) -> None:
-        """Answer the watches that have not seen the latest applied entry, or all watches if `everybody` is set."""
+        """Answer the watches that have not seen the latest applied entry. `everybody` means that the leader changed."""
         now, applied = self._context.now(), self._applier.applied
         watches, self.watches = self.watches, []
         for sender, seen, deadline in watches:
             if now >= deadline:
-                continue
+                continue  # The sender's ask has timed out, so it needs no answer.
             if everybody or applied > seen:
                 self._context.reply(sender, AppliedUpTo(applied))
             else:

@@ -1,7 +1,9 @@
 """Keeps clients away from the state until the founders have finished their restore (actors/backups/founding.py).
 
-Every port reads and writes through the Raft actor, so clients have to be refused only here. The steps of the restore
-bypass the gateway, because the gateway would forward a deposed leader's steps to a cluster that is already serving.
+The *founders* are the first servers of a new cluster. If their backup target has a backup, their leader restores it in
+*steps*, which are entries that each carry a part of it. Every port reads and writes through the Raft actor, so clients
+have to be refused only here. The steps bypass the gateway, because the gateway would forward a deposed leader's steps
+to a cluster that is already serving.
 """
 
 from collections.abc import Callable
@@ -40,20 +42,20 @@ class Restoring:
         self._core, self._applier, self._reply = core, applier, reply
         self._has_target = has_target
         self.is_over = False
-        """Whether `refuses_clients` is false for good."""
+        """Whether `refuses_clients` has found that it will never be true again. Callers then skip that call."""
         self.askers: dict[int, Sender] = {}
         """The senders of the steps that wait for their result. Their keys are negative, unlike the keys by which the
         gateway names its requests, so that `answer` can tell them apart."""
         self._keys = count(-1, -1)
 
     def refuses_clients(self) -> bool:
-        """Whether the applied state is from before the restore, or may be: an empty server knows no configuration."""
+        """Whether the applied state is from before the end of the restore, or may be. This also sets `is_over`."""
         applied = self._applier.applied
         configuration = self._core.state.configurations.at(applied)
-        if not configuration.servers:
+        if not configuration.servers:  # An empty server knows no configuration yet.
             return self._has_target
-        # This founder's own first configuration is in no entry, and the first leader's may differ from it. So the
-        # result is final only once an entry has been applied.
+        # Until an entry is applied, this is the configuration that the founder made up for itself, and the first
+        # leader's may differ from it. So the result is final only beyond `FRESH_ANCHOR_INDEX`, where a new log begins.
         self.is_over = applied > FRESH_ANCHOR_INDEX and not configuration.restoring
         return configuration.restoring
 
@@ -65,7 +67,11 @@ class Restoring:
     def take_step(
         self, msg: FoundingStep | EndRestore, sender: Sender, propose: Callable[[Proposal], None]
     ) -> Json | None:
-        """Propose a step, or end the restore.  Returns the answer, or None for a step that `answer` will answer."""
+        """Propose a step, or end the restore, for this server's own backup actor.
+
+        Returns None for a proposed step, which `answer` answers once it is applied. Otherwise it returns the reply at
+        once. The reply `Json(None)` means that this server does not lead the restore in the message's term.
+        """
         if not (sender.is_local and self.is_led_in(msg.term)):
             return Json(None)
         if isinstance(msg, EndRestore):
@@ -73,16 +79,18 @@ class Restoring:
             return Json({"ok": not reason, "reason": reason})
         key = next(self._keys)
         self.askers[key] = sender
+        # The first byte of a command is its kind, and RESTORE has the state machine take the rest as a step.
         propose((key, RESTORE + msg.step))
         return None
 
     def answer(self, answers: list[Answer]) -> list[Answer]:
-        """Answer the steps among these; returns the others."""
+        """Reply to the steps among the applier's answers, and return the other answers, which are the gateway's."""
         for key, code, result in answers:
             if key in self.askers:
-                # The first byte is the envelope's kind, and the rest is the text of the outcome.
+                # The first byte is the result's kind. The rest says why the step was refused, and is empty otherwise.
                 outcome = result[1:].decode(errors="replace")
                 machine = self._applier.machine
+                # A StagingMachine collects the parts of a backup, and can tell how far it has come.
                 progress = machine.upload_progress() if isinstance(machine, StagingMachine) else None
                 told = {"ok": code == "ok", "reason": code, "outcome": outcome, "progress": to_builtins(progress)}
                 self._reply(self.askers.pop(key), Json(told))

@@ -8,9 +8,14 @@
 - `ChunkSender` reads the chunks of a snapshot from the disk for a peer that needs them (core/snapshots.py).
 
 The persistence actor does all reading and writing. A snapshot is a series of *chunks*. They are first *staged*, which
-means written to disk without counting yet, and one last write then puts the snapshot *in force*. The parts of a backup
-that a restore is uploading are called staged too (`staged_bytes`). `Headroom` (memory/headroom.py) tells the *margin*,
-which is the memory left below this server's limit, and whether the server is *short* of memory.
+means written to disk without counting yet, and one last write then puts the snapshot *in force*. `Headroom`
+(memory/headroom.py) tells the *margin*, which is the memory left below this server's limit, and whether the server is
+*short* of memory.
+
+Two words have a second meaning here. `SnapshotRestorer` restores a snapshot, but elsewhere a *restore* is that of a
+backup, which is uploaded through the log in parts. Until its last entry, those parts are called staged too
+(`staged_bytes`). A `RestorableStore` is the key-value store that can take such a restore, a `RestorableMachine` is the
+same for a program's own state machine, and both are a `StagingMachine`.
 """
 
 import asyncio
@@ -64,16 +69,17 @@ CHUNK_TIMEOUT_S = 10.0
 SPEED_FACTOR = 2
 """A snapshot is written at least this many times as fast as the log grows: only its end frees the log's memory."""
 TIGHT_SPEED_FACTOR = 4
-"""The same while the margin is less than a snapshot. The log that comes meanwhile takes twice its size, because the
-snapshot keeps the pages that the log replaces."""
+"""This replaces SPEED_FACTOR while the margin is smaller than the last snapshot. New entries then take twice their size
+in memory, because the snapshot in progress keeps the old pages that they replace."""
 STEP_CHUNKS_MAX = 64
 """The most chunks in one write."""
 CHUNKING_S = 0.005
-"""How long chunks are made without a pause. The log grows in each pause, and the write has to grow with it."""
+"""How long chunks are made before the event loop gets a turn. Entries are applied in each such pause, and the write
+then needs more chunks to keep ahead of the log. So pauses should be rare."""
 PACKING_DELAY_S = 0.05
 """Packing begins this long after a large change, so that the requests which have waited for the change go first."""
 PACKING_PAUSE_S = 0.001
-"""Without a pause, a request would wait for one block at each actor that it passes."""
+"""The pause between two pieces of packing. Without it, a request would wait for a piece at each actor on its way."""
 DAY_S = 24 * 3600.0
 """How old the last snapshot may get."""
 PAUSE_AFTER_FAILURE_S = 30.0
@@ -83,11 +89,12 @@ LOOK_PERIOD_S = 30.0
 FREED_BYTES_MIN = 8 * 1024 * 1024
 """Less data than this is not worth a snapshot or a garbage collection to free it."""
 _START_S = max(0.1, time.process_time() / 2)
-"""A low estimate of a start on this machine, from the processor time that this process has needed to get here."""
+"""A low estimate of how long a start without data takes here: half the processor time used up to this import."""
 _LOAD_SHARE = 0.25
 """Only this share of a load's duration counts as work, because a load also waits for the disk and the event loop."""
 _STAGED_BYTES_MAX = 1 << 30
-"""So much of a restore may stay in the log. Under a memory limit it is an eighth of that limit at most."""
+"""The size up to which the log of a restore may put a snapshot off. A memory limit lowers it to an eighth of that
+limit."""
 _UNCONFIRMED = (
     "no leader answered, so the snapshot contains only what this server has applied, and may be missing later writes"
 )
@@ -138,7 +145,7 @@ class SnapshotRestorer:
 
     def drop_store(self, applier: Applier) -> None:
         """Take the applier's store away, to be freed before the next restore: there may be no memory for two."""
-        if applier.store is not None and applier.store.revision:
+        if applier.store is not None and applier.store.revision:  # At revision 0 there is nothing to free.
             store = applier.store
             self._dropped.append(applier.machine)
             # An empty machine stands in, and reads wait until the restore is done. `unlink` cuts the old store's
@@ -182,7 +189,8 @@ class SnapshotRestorer:
             refusal = str(error)
         else:
             return
-        # The frames of the first error hold all that was loaded, and the server needs some memory to stop.
+        # The traceback of the caught error holds all that was loaded, and the server needs some memory to stop. So only
+        # its text is kept, and a new error is raised once that memory is free.
         gc.collect()
         trim_heap()
         raise SnapshotTooLargeError(refusal)
@@ -204,7 +212,11 @@ class SnapshotRestorer:
 
 
 class Preloader:
-    """Loads an uploaded backup in a thread: in the event loop a large one would silence all servers at once."""
+    """Loads an uploaded backup in a thread, ahead of the entry that puts it in place.
+
+    All servers apply that entry at about the same time, so loading a large backup in the event loop would silence the
+    whole cluster.
+    """
 
     def __init__(self, context: Context, done: Callable[[], None]) -> None:
         self._context = context
@@ -213,8 +225,9 @@ class Preloader:
         """Nothing may be applied meanwhile."""
 
     def begin_if_due(self, machine: StateMachine) -> bool:
-        """Begin if all parts of a backup have arrived; returns whether it did."""
+        """Begin if all parts of a backup have arrived. Returns whether a load is under way."""
         if type(machine) is RestorableMachine:
+            # This is an empty state machine to load the backup into. It is handed out once for each complete upload.
             instance = machine.take_preload()
             if instance is not None:
                 self.is_under_way = True
@@ -294,9 +307,11 @@ class SnapshotMaker:
         self._keyspace = keyspace
         self._staged_bytes_max = min(_STAGED_BYTES_MAX, (memory_limit() or maxsize) // 8)
         self._saved_bytes = 0
-        """The size of the store and its history in the last snapshot."""
+        """The uncompressed size of the store and its history in the last snapshot. It is 0 for another state
+        machine."""
         self._look_at = context.now() + LOOK_PERIOD_S
         self._requests: list[_SnapshotWaiter] = []
+        """The requests for a snapshot that have no answer yet."""
         self.waits_for: int | None = None
         """The sequence number of the write that puts the finished snapshot in force, until the actor calls
         `written`."""
@@ -329,6 +344,8 @@ class SnapshotMaker:
         size = self._applier.bytes_since_snapshot
         now = self._context.now()
         if now < self._old_at:
+            # The log has to pass two thresholds. The first is fixed by the settings, in entries or in bytes, and the
+            # second grows with the state.
             if entries < timing.snapshot_entries and size < self._log_bytes:
                 return
             log_bytes = size + entries * ENTRY_OVERHEAD_BYTES
@@ -346,8 +363,10 @@ class SnapshotMaker:
         """Whether so much of the log is still to be applied that a snapshot should wait."""
         state = self._core.state
         unapplied = state.engine.commit - self._applier.applied
+        # While a server loads its state or pauses for lack of memory, it first applies all that it has.
         if unapplied > 0 and (state.loads_until or self._core.follower.is_paused):
             return True
+        # Otherwise it waits only if the next snapshot would be due at once, and only if it has the memory to wait.
         return unapplied > self._timing.snapshot_entries and not self._headroom.is_short
 
     @property
@@ -356,11 +375,11 @@ class SnapshotMaker:
         return min(self._timing.snapshot_bytes, self._headroom.log_bytes_max)
 
     def _log_bytes_due(self, snapshot_bytes: int) -> int:
-        """The size of the log at which a snapshot is due, given the size of the last snapshot.
+        """The size of the log at which a snapshot is due, given the size of the last snapshot on disk.
 
-        That is half the size of the state. But the log is in memory, and a large key-value store takes about as much
-        memory as its snapshot. So its log may grow only to a quarter of the snapshot, or to `_log_bytes` if that is
-        more.
+        That is half the uncompressed size of the state. But the log is in memory, where a key-value store is compressed
+        and takes about as much as its snapshot. So a store's log may grow only to a quarter of the snapshot, or to
+        `_log_bytes` if that is more. For example, a store of 4,000 MiB with a snapshot of 1,000 MiB is due at 250 MiB.
         """
         half = max(snapshot_bytes, self._saved_bytes) // 2
         return min(half, max(self._log_bytes, snapshot_bytes // 4)) if self._saved_bytes else half
@@ -370,14 +389,15 @@ class SnapshotMaker:
         machine = self._applier.machine
         staged_bytes_max = min(self._staged_bytes_max, 4 * self._headroom.log_bytes_max)
         if isinstance(machine, RestorableStore) and log_bytes > staged_bytes_max:
-            return False  # The store keeps no parts, so only the log holds their memory.
+            # The store has decoded the parts and keeps none of them, so a snapshot would free the log's copy.
+            return False
         return isinstance(machine, StagingMachine) and machine.staged_bytes > log_bytes // 2
 
     def tick(self) -> None:
         """Begin a snapshot that is old, frees much room or follows much work, also while nothing is applied."""
         now, machine = self._context.now(), self._applier.machine
-        # A large restore has just ended. The data that it has replaced is freed, and a snapshot becomes due, because
-        # otherwise each start and each new server would repeat the restore from the log.
+        # `leftovers` is the data that a large restore has just replaced. It is freed, and a snapshot becomes due,
+        # because otherwise each start and each new server would repeat the restore from the log.
         if type(machine) is RestorableStore and machine.leftovers:
             leftovers, machine.leftovers = machine.leftovers, []
             self._context.spawn(free_in_steps(leftovers), name="free")
@@ -387,12 +407,13 @@ class SnapshotMaker:
             if not self._is_replaying() and (now >= self._old_at or self._would_free_much()):
                 self.make()
         if now >= self.replay_cost.look_at and (keys := self._keyspace()):
+            # `charged_bytes` is the uncompressed size of the store and its indexes.
             is_due = self.replay_cost.look(now, keys.charged_bytes, is_building=bool(keys.indexes.building))
             if is_due and not self._is_replaying() and not self._is_mostly_staged(self._applier.bytes_since_snapshot):
                 self.make()
 
     def restored(self, took_s: float = 0.0) -> None:
-        """The state was set to the last snapshot, which took this long."""
+        """Note that the state has been loaded from the last snapshot, which took `took_s` seconds."""
         self._cost_settler()(_LOAD_SHARE * took_s)
         self._saved_bytes = self._store_bytes()
         self._serve()
@@ -417,7 +438,11 @@ class SnapshotMaker:
         self._serve()
 
     def give_up(self, index: int, reason: str, *, is_overtaken: bool = False) -> None:
-        """Say that the snapshot has failed, and wait a while before the next, unless a newer one has overtaken it."""
+        """Log a failed snapshot, and refuse those who asked for one.
+
+        The next attempt has to wait a while. But if a newer snapshot from the leader has overtaken this one, nothing is
+        wrong with this server, so there is neither a wait nor a warning in `health`.
+        """
         if not is_overtaken:
             self._not_before = self._context.now() + PAUSE_AFTER_FAILURE_S
         self._is_failing = not is_overtaken
@@ -442,14 +467,19 @@ class SnapshotMaker:
         keys, last, logged = self._keyspace(), self._core.state.snapshot, self._applier.bytes_since_snapshot
         if keys is None or last is None or self._is_mostly_staged(logged):
             return False
+        # The disk holds the last snapshot's data and the log, and the next snapshot would hold only the present data.
         return self._saved_bytes + logged - keys.snapshot_bytes >= max(FREED_BYTES_MIN, (last.size + logged) // 2)
 
     def _serve(self, remark: str = "") -> None:
-        """Answer the requests that the snapshot on disk covers, and begin another for those whose index is applied."""
+        """Answer the requests that the snapshot on disk covers, and begin another for those whose index is applied.
+
+        `remark` goes into the answers that have no remark of their own.
+        """
+        # A store in quarantine is known to be wrong, so it must not be saved.
         if why := self._core.state.quarantine.why:
             self._refuse(self._applier.applied, why)
         if self.waits_for is not None:
-            return
+            return  # The core already names the new snapshot, but it is not on disk yet. `written` calls this again.
         last = self._core.state.snapshot
         requests, self._requests = self._requests, []
         for waiter in requests:
@@ -469,6 +499,8 @@ class SnapshotMaker:
         if last is not None and self._applier.applied <= last.index:
             return
         try:
+            # This freezes the state as of now. Its chunks can then be made bit by bit, while further entries are
+            # applied.
             view = iter(snapshot_of(self._applier.machine))
         except Exception as error:
             self.give_up(self._applier.applied, _log_machine_error(error))
@@ -476,6 +508,8 @@ class SnapshotMaker:
         self._old_at = self._context.now() + DAY_S
         state, index = self._core.state, self._applier.applied
         self.in_progress = index
+        # The label also holds the lineage, which says where this copy of the state came from. Copies that descend from
+        # one snapshot share its damage, so they must not outvote another copy together.
         configuration = label(state.configurations.at(index), state.lineage)
         making = self._make(index, configuration, view, self._store_bytes(), self._cost_settler())
         self._context.spawn(making, name="snapshot")
@@ -483,7 +517,10 @@ class SnapshotMaker:
     async def _make(
         self, index: int, configuration: bytes, view: Iterator[bytes], store_bytes: int, settle: Callable[[float], None]
     ) -> None:
-        """Store the chunks of a frozen view, and then save them as the snapshot at this index."""
+        """Stage the chunks of a frozen view, and then save them as the snapshot at this index.
+
+        `store_bytes` and `settle` were taken when the view was frozen, and are used only if the snapshot succeeds.
+        """
         self._chunking_s = 0.0
         # The bytes of the log are counted anew from here. If the snapshot fails, those it covers are added again.
         covered, self._applier.bytes_since_snapshot = self._applier.bytes_since_snapshot, 0
@@ -505,13 +542,16 @@ class SnapshotMaker:
         self.in_progress = None
         if self._is_overtaken(index):
             error = ""  # The disk refuses further chunks once the newer snapshot is in force.
+        # The term is None only if the log no longer has this index, because the leader's snapshot has replaced it.
         if error or term is None or self._is_overtaken(index):
             self._applier.bytes_since_snapshot += covered
             self.give_up(index, error or _OVERTAKEN, is_overtaken=not error)
-            self._context.me.tell(Tick())  # A leader's snapshot may wait to be loaded.
+            self._context.me.tell(Tick())  # A leader's snapshot may be waiting for a turn in which it is loaded.
             return
         self._saved_bytes = store_bytes
         settle(self._chunking_s)
+        # The chunks are on disk already, so the list of chunks is empty. `_save` replaces the two zeros, which say from
+        # where the log is kept.
         self._save(SnapshotSave(index, term, configuration, [], 0, 0, discard_log=False, staged=count, size=size))
 
     def _is_overtaken(self, index: int) -> bool:
@@ -520,7 +560,10 @@ class SnapshotMaker:
         return newer is not None and newer.index >= index
 
     async def _next_step(self, view: Iterator[bytes], size: int) -> tuple[list[bytes], str]:
-        """The chunks of the next write, and an error, if any. It is one chunk, or more to keep ahead of the log."""
+        """The chunks of the next write, and an error, if any. `size` is how many bytes have been staged so far.
+
+        A write has one chunk, or more if the snapshot has to keep ahead of the log. No chunks means that all are made.
+        """
         chunks: list[bytes] = []
         pause_at = self._context.now() + CHUNKING_S
         full_at = size + self._headroom.step_bytes
@@ -539,7 +582,7 @@ class SnapshotMaker:
                 pause_at = self._context.now() + CHUNKING_S
 
     def _bytes_wanted(self) -> float:
-        """How much of the snapshot in progress should be written by now."""
+        """How many bytes of the snapshot should be written by now, given the log's growth since it began."""
         headroom, last = self._headroom, self._core.state.snapshot
         if headroom.is_short:
             return inf
@@ -549,8 +592,8 @@ class SnapshotMaker:
     def _save(self, made: SnapshotSave) -> None:
         """Give the core the staged snapshot, and tell it how much of the log to keep for slow peers."""
         journal, headroom = self._core.state.journal, self._headroom
-        # The log keeps up to half of this size for slow peers. Without a margin it keeps less, because sending them
-        # another snapshot is better than being killed.
+        # The log keeps entries of up to half of `size` for slow peers. Without a margin it keeps fewer, because sending
+        # those peers a snapshot is better than being killed.
         size = made.size if headroom.margin > 0 else min(made.size, 2 * headroom.log_bytes)
         keep_from = self._core.sender.keep_from(made.index, size, self._timing.tail_entries, self._log_bytes)
         keep_from_term = journal.term_at(keep_from)
@@ -592,9 +635,10 @@ class ChunkSender:
         self._send = send
         self._persistence = context.ref("persistence")
         self._held: set[int] = set()
+        """The indexes of the snapshots that the persistence actor was last told to keep."""
 
     def hold(self) -> None:
-        """Keep the snapshots on disk that are being sent. A write may replace one, so call this before it."""
+        """Keep the snapshots on disk that are being sent. Call this before a write, which may replace one."""
         in_use = self._core.sender.in_use
         if in_use != self._held:
             self._held = in_use
@@ -608,6 +652,7 @@ class ChunkSender:
     async def _read_and_send(self, peer: str, chunk: SnapshotChunk) -> None:
         # The core asks again for a chunk that cannot be read now.
         with suppress(AskError):
+            # The offset counts chunks, not bytes.
             wanted = SnapshotRead(chunk.index, chunk.offset)
             piece: SnapshotPiece = await self._persistence.ask(wanted, timeout_s=CHUNK_TIMEOUT_S)
             if piece.data is not None:

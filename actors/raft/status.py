@@ -2,10 +2,12 @@
 
 Do not rename the fields of ``RaftStatus`` and ``PeerStatus``, because scripts read them as keys of JSON.
 
-`StatusReporter.report` collects a `RaftStatus` from the parts of the Raft actor. `raft_view` makes the smaller
-`RaftView` for the reconciler. A *dispute* is a difference between the servers' stores that no majority could settle,
-and its *sides* are the groups of equal stores. A store that was outvoted is in *quarantine*, and its files are kept as
-*evidence* (apply/comparison.py).
+`StatusReporter.report` builds a `RaftStatus` in layers: `raft_status` fills in what the core knows, `with_comparison`
+adds what the comparison of replicas has found, and `with_store` adds the size of the key-value store, if there is one.
+`raft_view` makes the smaller `RaftView` for the reconciler, and `index_builds` estimates the progress of index builds.
+
+A *dispute* is a difference between the servers' stores that no majority could settle, and its *sides* are the groups of
+equal stores. A store that was outvoted is in *quarantine*, and its files are kept as *evidence* (apply/comparison.py).
 """
 
 from __future__ import annotations
@@ -50,14 +52,16 @@ class PeerStatus(Struct, frozen=True, kw_only=True):
     role: str = "none"
     voter: bool = False
     match_index: int | None = None
+    """The last entry that it has on disk and that matches the leader's log. Each server also knows this of itself."""
     lag: int | None = None
+    """How many committed entries it lacks."""
     heard_s_ago: float | None = None
     stalled: bool | None = None
     """Whether it answers the leader, but stores no entries."""
     snapshot: dict[str, int] | None = None
     """How far a snapshot has come on its way there."""
     quarantined: bool | None = None
-    """Each server also knows this of itself."""
+    """Whether its store is in quarantine. Each server also knows this of itself."""
 
 
 @message("raft.status_reply")
@@ -76,6 +80,7 @@ class RaftStatus(Struct, frozen=True, kw_only=True):
     last_index: int = 0
     last_term: int = 0
     durable_index: int = 0
+    """The last entry that is on this server's disk."""
     snapshot_index: int = 0
     snapshot_arriving: dict[str, int] | None = None
     log_entries: int = 0
@@ -84,6 +89,7 @@ class RaftStatus(Struct, frozen=True, kw_only=True):
     is_newcomer: bool = False
     """Whether this server has no vote, and no committed configuration lists it yet."""
     elections: int = 0
+    """How often this server has stood for election."""
     follower_commits: int = 0
     """How many entries this server has committed before its leader said so (core/follower_commit.py)."""
     established: bool = False
@@ -91,6 +97,7 @@ class RaftStatus(Struct, frozen=True, kw_only=True):
     voters: list[str] = []
     standbys: list[str] = []
     level: int = 0
+    """The cluster's level of features and formats."""
     level_error: str = ""
     """Why this server takes no entries at its leader's level."""
     sealed: bool = False
@@ -100,11 +107,13 @@ class RaftStatus(Struct, frozen=True, kw_only=True):
     commit_stalled_s: int = 0
     """How long the leader's entries have waited with none committed."""
     clock_offset_s: float = 0.0
+    """How far this server's clock is ahead of the cluster's time."""
     divergence: str = ""
     """Why a leader contradicts what is committed here, which means that a data directory was put back."""
     peers: list[PeerStatus] = []
 
-    # These fields describe the key-value store, if `has_keys`. The two texts are alarms, or "".
+    # These fields describe the key-value store, if `has_keys`. `store_full` is the alarm of the quota, and
+    # `store_over_budget` that of the memory budget. Each is "" while there is no alarm.
     store_keys: int = 0
     store_bytes: int = 0
     store_quota_bytes: int = 0
@@ -114,7 +123,7 @@ class RaftStatus(Struct, frozen=True, kw_only=True):
 
     warnings: list[str] = []
     progress: list[Progress] = []
-    """The long waits. For `status`, the gateway adds those that are not Raft's."""
+    """The long jobs under way, such as an index build. For `status`, the gateway adds those that are not Raft's."""
 
     # The comparison of replicas (actors/raft/apply/comparison.py).
     compared_index: int = 0
@@ -122,6 +131,7 @@ class RaftStatus(Struct, frozen=True, kw_only=True):
     differences: list[str] = []
     """The differences that need an operator. Those that heal by themselves are among the `warnings`."""
     quarantine: str = ""
+    """Why this server's store is in quarantine, or ""."""
     doubt: str = ""
     """Why this server's copy may be wrong."""
     sides: list[list[str]] = []
@@ -134,7 +144,9 @@ class RaftStatus(Struct, frozen=True, kw_only=True):
     serves: bool = True
     """False until this server has applied the end of that restore."""
     apply_error: str = ""
+    """Why this server cannot apply its next entry, or ""."""
     app: str = ""
+    """The name of the state machine that this server runs."""
     has_keys: bool = False
 
     def to_json(self) -> dict[str, Any]:
@@ -147,7 +159,10 @@ class RaftStatus(Struct, frozen=True, kw_only=True):
 
 
 class StatusReporter:
-    """Collects the status from the parts of the Raft actor. `evidence` lists the folders of stores that differed."""
+    """Collects the status from the parts of the Raft actor.
+
+    `replays` knows the entries that have failed to be applied. `evidence` lists the folders of stores that differed.
+    """
 
     def __init__(self, parts: RaftParts, disk: Disk, replays: Replays, evidence: list[str]) -> None:
         self._parts, self._disk, self._replays, self._evidence = parts, disk, replays, evidence
@@ -161,10 +176,11 @@ class StatusReporter:
         parts = self._parts
 
         def with_largest(line: str) -> str:
+            """Add the name of the largest table to a line about a lack of room, unless the line is empty."""
             largest = parts.sizes.largest(prefixes) if line else ""
             return f"{line}; {largest}" if largest else line
 
-        evidence = [*filter(os.path.exists, self._evidence)]
+        evidence = [*filter(os.path.exists, self._evidence)]  # The operator ends a warning by removing its folder.
         status = replace(
             with_comparison(raft_status(parts.core, parts.applier, self._disk), parts.core, parts.comparison),
             warnings=[
@@ -210,13 +226,14 @@ def raft_status(core: RaftCore, applier: Applier, disk: Disk) -> RaftStatus:
         leader_address=leader.address if leader else "",
         commit_index=state.engine.commit,
         applied_index=applier.applied,
+        # `fresh_at` is when this server last had all committed entries applied. It also works on a follower.
         caught_up=state.now - core.leader.fresh_at() <= BEHIND_MAX_S,
         last_index=state.journal.last_index,
         last_term=state.journal.last_term,
         durable_index=state.journal.durable_index,
         snapshot_index=state.snapshot.index if state.snapshot else 0,
         snapshot_arriving=core.receiver.progress,
-        log_entries=len(state.journal) - 1,
+        log_entries=len(state.journal) - 1,  # The length includes the anchor, the position that the entries follow.
         configuration_index=state.configurations.latest_index,
         configuration_committed=state.configurations.latest_index <= state.engine.commit,
         is_newcomer=state.configurations.is_newcomer(state.self_id, state.engine.commit),
@@ -265,9 +282,13 @@ def with_store(status: RaftStatus, keys: Keyspace, quota: Quota) -> RaftStatus:
 
 
 def index_builds(keys: Keyspace) -> WorkDone:
-    """How many rows the builds have passed. If there are many builds, the first ones stand for all."""
+    """How many rows the index builds have passed, of how many in all. Call this only while a build is under way.
+
+    If there are many builds, the first ones are counted, and the result is scaled up to all of them.
+    """
     building = keys.indexes.building
     sample = [*islice(building.values(), _SAMPLED_BUILDS)]
+    # `table` is the prefix of a table's keys, and `next_row` is the key that its build has reached.
     done = sum(keys.records.count(index.table, index.next_row or index.table) for index in sample)
     total = sum(keys.records.count(*prefix_span(index.table)) for index in sample)
     return WorkDone("building indexes", done * len(building) // len(sample), total * len(building) // len(sample))
@@ -319,6 +340,8 @@ def raft_view(core: RaftCore) -> RaftView:
     return RaftView(
         local=state.self_id,
         is_leader=state.engine.is_leader,
+        # The configuration may be changed once this leader has committed an entry of its term, knows which servers
+        # answer it, and has no earlier change still uncommitted.
         is_settled=(
             core.leader.is_established
             and core.leader.knows_who_answers

@@ -1,12 +1,15 @@
 """Says which tables fill the store, for `sizes`, the metrics, `health` and the log.
 
-They all share the latest survey of this server's store (storage/sizes.py). A survey runs in short steps, and only when
-somebody asks for it or the store is nearly full.
+All of these share the latest *survey* of this server's store, which estimates the tables' sizes from samples
+(storage/sizes.py). A survey runs in short steps, and only when somebody asks for it or the store is nearly full.
 
-A survey estimates the tables' sizes from samples. With --quota, a size is the uncompressed bytes that count towards the
-quota (`charged_bytes`), and otherwise it is the memory that counts towards the budget. `prefixes` are the keys that a
-reader may see. Keys outside of replicated classes are grouped by their first *segment*, the part before a slash, and
-such a group has the kind "keys".
+With --quota, a size is the uncompressed bytes that count towards the quota (`charged_bytes`). Otherwise it is the
+memory that counts towards the *budget*, which is how much memory the data may take. A store has an *alarm* while it has
+reached its quota or its budget.
+
+A "table" here is one field of a class, summed over all instances. The plain fields of a class together count as one
+table of the kind "fields". Keys outside of replicated classes are grouped by their first *segment*, the part before a
+slash, and such a group has the kind "keys". `prefixes` are the beginnings of the keys that a reader may see.
 """
 
 from __future__ import annotations
@@ -37,12 +40,13 @@ from transport.wire import Json, message
 LISTED_MAX: Final = 50
 _NAME_CHARS_MAX: Final = 100
 _NAMED_SEGMENT_BYTES: Final = 256 << 10
+"""A group of keys is named in logs and warnings only from this size on, because its segment may be a secret."""
 _STEP_S: Final = 0.005
 _PAUSE_S: Final = 0.001
 REST: Final = 100
-"""A result serves this many times as long as its survey has computed."""
+"""A result is reused for this many times the processor time of its survey, so surveys take about 1 % of the time."""
 _DRIFT_SHARE: Final = 0.05
-"""If the store's size has changed by this share, the next survey does not wait for the end of that time."""
+"""A result is not reused once the store's size has changed by this share, however recent it is."""
 _LOOK_S: Final = 1.0
 
 _log = logger("quorate.storage")
@@ -57,13 +61,17 @@ class SizesRequest(Struct, frozen=True):
 
 
 class _Result(Struct, frozen=True):
+    """A finished survey. `revision` and `charged_bytes` are the store's at `begun_at`, when the survey began."""
+
     tables: list[TableSize]
+    """The largest comes first."""
     other_bytes: float
     """What belongs to none of the tables."""
     revision: int
     charged_bytes: int
     begun_at: float
     due_at: float
+    """When the result is old enough to be replaced."""
 
 
 class TableSizes:
@@ -120,7 +128,7 @@ class TableSizes:
         self._refresh()
         if self._surveying:
             await self._surveying
-        if largest := self.largest(("",)):
+        if largest := self.largest(("",)):  # The empty prefix allows every key.
             _log.warning("%s", largest)
 
     def _refresh(self) -> None:
@@ -132,7 +140,8 @@ class TableSizes:
         if last:
             drift = abs(keys.charged_bytes - last.charged_bytes)
             is_due = monotonic() >= last.due_at or drift > _DRIFT_SHARE * last.charged_bytes
-            if not (is_due and (drift or keys.revision != last.revision)):
+            has_changed = drift or keys.revision != last.revision  # The size can change without a new revision.
+            if not (is_due and has_changed):
                 return
         self._surveying = self._context.spawn(self._survey(keys), name="sizes")
 
@@ -144,7 +153,7 @@ class TableSizes:
             worked_s = await run_survey(survey.steps(keys), lambda: self._keyspace() is keys, nullcontext())
         finally:
             self._surveying = None
-        if worked_s is None:
+        if worked_s is None:  # The store was replaced or is damaged, so the last result is worthless too.
             self._result = None
             return
         tables, due_at = survey.largest(), monotonic() + REST * worked_s
@@ -155,6 +164,7 @@ class TableSizes:
         return keys.charged_bytes if self._quota.limit else memory_of(keys)
 
     def _report(self, prefixes: tuple[str, ...]) -> dict[str, Any] | None:
+        """The report of `sizes`. Tables that the reader may not see are only summed up, as `hidden_bytes`."""
         keys, result = self._keyspace(), self._result
         if keys is None or result is None:
             return None
@@ -190,7 +200,8 @@ async def run_survey(
 
     is_current: whether the surveyed store is still in use. A snapshot or a restore may replace it, and the old store
         must then be freed.
-    turn: keeps several surveys from adding their steps up to one long stall.
+    turn: is held during each batch of steps and the pause after it. Surveys that share a lock here cannot add their
+        steps up to one long stall.
     """
     worked_s = 0.0
     # The Raft actor sees the count of damaged pages, and puts the store in quarantine.
@@ -225,6 +236,7 @@ def _is_visible(table: TableSize, prefixes: tuple[str, ...]) -> bool:
 def _line(table: TableSize, scale: float) -> dict[str, Any]:
     """One row of `sizes`. `scale` shrinks the estimates if they add up to more than the whole store."""
     prefix, field = (name.decode(errors="backslashreplace") for name in (table.prefix, table.field))
+    # The prefix of a class has the class's name, percent-encoded, after its first slash.
     owner, name = ("", prefix) if table.kind == "keys" else (unquote(prefix.split("/")[1]), field)
     return {
         "kind": table.kind,

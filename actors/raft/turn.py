@@ -1,8 +1,9 @@
 """Defines the steps of a turn, which the Raft actor and the simulator's servers take after each batch of messages.
 
 `Turn`, at the end, has those steps. The rest of the file is further logic that the actor and the simulator share:
-`LogClock` keeps the log's time, `Suspensions` notices when the machine has slept, and `answer_local` decides which
-reads a server can answer alone. There are four kinds of read:
+`LogClock` keeps the log's time, `Suspensions` notices when the machine has slept, `expect_forwarded` lets a follower
+answer the writes that it has forwarded, and `answer_local` decides which reads a server can answer alone. There are
+four kinds of read:
 
 - A *linearizable* read needs an index from the leader (core/reads.py).
 - An *attested* read is as safe, but the client confirms the leader itself, by asking a majority for their terms.
@@ -11,6 +12,13 @@ reads a server can answer alone. There are four kinds of read:
 
 The *applier* (apply/applier.py) owns the state machine, and collects each answer under the *key* by which the gateway
 knows the request.
+
+There are four reasons to doubt a server's copy of the state:
+
+- It *differs* if a comparison of the replicas has found it unlike the others.
+- It is in *quarantine* once a majority has outvoted it, or if it is damaged.
+- In a *dispute*, the copies differ and no majority can say which is right.
+- In a *divergence*, the leader's log contradicts what is committed here, as when a data directory was put back.
 """
 
 from collections.abc import Callable, Sequence
@@ -30,7 +38,8 @@ from storage.disk.raft_messages import RaftWrite
 from transport.protocol import ATTESTED, LINEARIZABLE, LOCAL, Attestation, encode_attestation
 
 NEWS_S: Final = 2.0
-"""How long after a read or watch a server counts as having readers.  Open watches ask more often than this."""
+"""How long after a read or watch a server counts as having readers, so that the leader sends it new entries soon. Open
+watches renew this before it runs out."""
 NOT_LOCAL: Final = b"this server's copy is behind or in doubt, and serves no local read: ask the leader"
 
 
@@ -58,9 +67,10 @@ def answer_local(read: Read, core: RaftCore, applier: Applier, *, differs: bool 
             if differs or not core.reads.may_be_local:
                 applier.refuse([key], "diverged", NOT_LOCAL)
             else:
+                # Local reads want the very latest state, so the leader is also asked to announce each commit at once.
                 core.follower.want_commits(core.state.now + NEWS_S)
                 applier.read_at(core.state.engine.commit, (key, query))
-        elif core.state.divergence.why:
+        elif core.state.divergence.why:  # Only stale reads get this far.
             applier.refuse([key], "diverged", core.state.divergence.why.encode())
         else:
             applier.read_now((key, query))
@@ -68,15 +78,22 @@ def answer_local(read: Read, core: RaftCore, applier: Applier, *, differs: bool 
 
 
 def expect_forwarded(expect: ExpectForwarded, core: RaftCore, applier: Applier, *, differs: bool = False) -> None:
-    """Have forwarded commands answered as soon as this server applies them, unless its copy is behind or in doubt."""
+    """Have a follower answer the commands that its gateway has forwarded, as soon as it applies them.
+
+    That may be sooner than the leader's answer arrives. A follower whose copy is behind or in doubt leaves it to the
+    leader.
+    """
     if not differs and core.reads.may_be_local:
         core.follower.want_commits(core.state.now + NEWS_S)
         applier.expect_forwarded(expect)
 
 
 def _attest(query: Query, core: RaftCore, applier: Applier) -> None:
-    """Answer with this server's term. A leader adds its voters, and its state with every acknowledged write."""
+    """Answer an attested read with this server's term. A leader adds its voters and the result of the query."""
+    # A leader answers only if it has committed an entry of its term, and if the cluster may serve.
     if core.leader.is_established and not core.state.is_closed:
+        # `floor` is the highest index that any server may have committed, so it covers every acknowledged write. The
+        # client confirms the leader, so the read needs no round of heartbeats.
         core.reads.without_round(core.leader.announcements.floor(), partial(_attest_at, query, core, applier))
     else:
         _attest_at(query, core, applier, -1)
@@ -109,6 +126,7 @@ class Suspensions:
         self._boot_now = boot_now
         self._doubt_s = doubt_s
         self._slept_s = boot_now() - now()
+        """How long the machine had slept in total at the last look, which is the difference between the two clocks."""
         self._sleeps: list[tuple[float, float]] = []
         """When each sleep ended, and how long it lasted."""
 
@@ -149,6 +167,9 @@ class LogClock:
     from a leader since its last entry arrived, and adds that time if it takes over. No lease ends early, because that
     time has really passed since the entry was made. The follower stops counting when that entry's commit or the next
     entry is overdue, because the leader may then be unable to commit.
+
+    In this class, a *deadline* is the end of a lease or a claim. Each entry also carries the time of day, which comes
+    from `wall_clock` and has no bearing on the log's time.
     """
 
     def __init__(self, core: RaftCore, applier: Applier, wall_clock: WallClock | None = None) -> None:
@@ -156,10 +177,12 @@ class LogClock:
         self._applier = applier
         self._wall_clock = wall_clock
         self._term = -1
+        """The term in which this server last led. In a new term, `_now_ms` starts the count afresh."""
         self._base_ms = 0
         self._since = 0.0
         """When the log's time was ``_base_ms``, plus the length of the pauses since then."""
         self._looked_at = 0.0
+        """When `_leave_out_pauses` last ran."""
         self._commit = 0
         """The commit index at ``_looked_at``."""
         self._stalls_at = inf
@@ -171,13 +194,14 @@ class LogClock:
         self._tail = 0, 0
         """The index and term of a follower's last entry."""
         self._led_s = 0.0
-        """For how long it has heard a leader since that entry came."""
+        """For how long this follower has heard from a leader since that entry came."""
         self._counted_to = 0.0
         """The moment up to which `_led_s` has been counted."""
 
     @property
     def is_known(self) -> bool:
         """Whether the log's time is known. It is unknown while the snapshot that holds it is being restored."""
+        # The anchor is the index that the log's entries follow. Unless the log is new, a snapshot holds all before it.
         anchor = self._core.state.journal.anchor_index
         return anchor == FRESH_ANCHOR_INDEX or self._applier.applied >= anchor
 
@@ -197,8 +221,10 @@ class LogClock:
     def next_deadline(self, now: float, end_ms: float, not_before: float) -> float:
         """Return when a leader has to write the time into the log, or infinity while the time stands still.
 
-        Call this in each turn while a deadline, `end_ms`, is pending. The entry for it waits until `not_before`.
+        Call this in each turn while a deadline is pending at `end_ms` of the log's time. The entry that ends it waits
+        until `not_before`. But an entry that only records the time is due every `STAMP_S` in any case.
         """
+        # `_now_ms` updates `_stalls_at`, so it has to be called before the check below.
         end_at = max(now + (end_ms - self._now_ms(now)) / 1000, not_before)
         if now >= self._stalls_at:
             return inf
@@ -216,12 +242,14 @@ class LogClock:
             # In a longer silence there may have been no leader.
             if gap_s < state.timing.election_min_s:
                 is_committed = state.engine.commit >= state.journal.last_index
+                # A working leader commits an entry within STALLED_S, and appends the next one within STAMP_S.
                 self._led_s = min(self._led_s + gap_s, STAMP_S if is_committed else STALLED_S)
             self._counted_to = state.leader_heard_at
 
     def _led_ms(self) -> int:
         """Return the time that this leader counted as a follower after the last entry of the earlier leaders."""
         state, (index, term) = self._core.state, self._tail
+        # The count is valid only if the entry from which it began is directly followed by this leader's first entry.
         is_last = state.journal.term_at(index) == term and state.journal.term_at(index + 1) == state.engine.term
         return int(self._led_s * 1000) if is_last else 0
 
@@ -236,7 +264,7 @@ class LogClock:
             self._stalls_at = self._turn_due_at = inf
         self._leave_out_pauses(now)
         now_ms = self._base_ms + int((now - self._since) * 1000)
-        if now_ms < self._applier.time_ms:  # a restored backup has brought its time along
+        if now_ms < self._applier.time_ms:  # A restored backup has brought a later time along.
             now_ms = self._applier.time_ms
             self._base_ms, self._since = now_ms, now
         return now_ms
@@ -250,6 +278,8 @@ class LogClock:
             self._pause(min(self._turn_due_at, self._stalls_at), now)
         elif now > self._stalls_at:  # rule 2
             self._pause(self._stalls_at, core.committed_at if has_committed else now)
+        # The wait for a commit ends when all is committed. It begins anew at each commit, or when entries begin to
+        # wait.
         if commit >= state.journal.last_index:
             self._stalls_at = inf
         elif has_committed or self._stalls_at == inf:
@@ -278,6 +308,10 @@ class Turn:
     ``propose`` appends the commands of clients to the log, and ``write`` stores the log. ``send`` and ``chunks`` send
     messages and chunks of snapshots, each paired with a server id. ``hold`` keeps the snapshots on disk while they are
     being sent. ``apply`` applies some of the committed entries, and ``answer`` answers the clients.
+
+    Writes to the disk are numbered. The journal's ``issued_sequence`` is the last write that was handed to the disk,
+    and ``written_sequence`` is the last that has finished. A message that promises something, such as a vote, waits in
+    the outbox for its write, and ``outbox.waits_for`` is the earliest write that a message waits for.
     """
 
     core: RaftCore
@@ -298,7 +332,7 @@ class Turn:
         core, state = self.core, self.core.state
         self.propose()
         if state.engine.is_leader or core.reads.are_waiting:
-            core.flush()
+            core.flush()  # This queues the leader's appends, and the requests that confirm the waiting reads.
         # These messages wait for no write any more, so they leave before this turn's write.
         if state.outbox.waits_for <= state.journal.written_sequence:
             self.send(core.take_messages())
@@ -313,10 +347,11 @@ class Turn:
         if sends_snapshots:
             self.holds = bool(core.sender.outgoing)
             self.chunks(core.take_chunks())
-        # A follower that writes applies in the next turn, since its leader waits for the write; but it never puts
-        # applying off twice in a row.
+        # A follower that has begun a write applies in the next turn, because applying now would delay the write for
+        # which its leader is waiting. But it never puts applying off twice in a row.
         self.applies_later = write is not None and not state.engine.is_leader and not self.applies_later
         has_entries = core.applied_index < state.engine.commit and not state.quarantine.why
+        # `core.restore` is a snapshot that has to be loaded first, which `apply` begins too.
         if not self.applies_later and (has_entries or core.restore is not None):
             self.apply()
             # Reads were waiting for these entries, so they get their index now, and followers are told in this turn.
@@ -327,7 +362,10 @@ class Turn:
         self.answer()
 
     def _next_write(self) -> RaftWrite | None:
-        """Return None while a write is in progress. Each write costs a sync, so later changes share the next write."""
+        """Return the next write, or None while one is in progress. Each write costs a sync, so changes share the next.
+
+        Only a write with a snapshot or its chunks cannot wait, because later requests to the disk rely on it.
+        """
         core, journal = self.core, self.core.state.journal
         if journal.issued_sequence == journal.written_sequence:
             # The disk is idle, so the time after which it counts as stuck begins with this write.

@@ -1,13 +1,12 @@
 """Has the leader give the unique indexes of a class to the instances that lack them.
 
-It goes through the instances once for each new leader, and again after a new rule or a restore. So `health` also names
-the duplicates in an instance to which nobody writes. storage/kv/tables/unique_rules.py says what a rule is.
+A *rule* is the definition of a unique index, stored once for a whole class. Each instance of the class needs its own
+copy of the definition, and `spreading_step` returns the commands that write the missing copies. Without this file, an
+instance to which nobody writes would have no index, and `health` could not name its duplicates.
 
-Nobody waits for the results of its commands, which a full store may refuse. Instead it goes through the instances
-again after a pause, until it finds nothing to do.
-
-A *rule* is the definition of a unique index, stored once for a whole class. Each instance needs its own copy of the
-definition, and `spreading_step` returns the commands that write the missing copies.
+The leader makes a *pass* through all instances when it takes over, and again after a new rule or a restore. A pass goes
+in small steps, so that it does not hold up clients. Nobody waits for the results of its commands, which a full store
+may refuse. Instead, the leader makes another pass after a pause, until a pass finds nothing to do.
 """
 
 from __future__ import annotations
@@ -50,7 +49,7 @@ class UniqueBackfill:
     def tick(self, now: float, *, leads: bool) -> list[Proposal]:
         """The commands to propose now."""
         if not leads:
-            self._start = b""
+            self._start = b""  # If this server becomes the leader, it begins with a whole pass.
         elif (keys := self._keyspace()) is not None:
             with suppress(DamagedPageError):  # The Raft actor sees that too, and puts the store in quarantine.
                 return self._step(keys, now) if rules_of(keys) else []
@@ -63,13 +62,16 @@ class UniqueBackfill:
         if self._start is None or now < self._step_at:
             return []
         if not self._start:
+            # A pass begins. The flag is set now and not at the end, so that a rule which comes during the pass clears
+            # it again, and causes another pass.
             keys.indexes.are_rules_spread, self._has_sent = True, False
         commands, self._start = spreading_step(keys, self._start, _STEP_INSTANCES)
         self._has_sent |= bool(commands)
         self._step_at = now + _STEP_S
-        if self._start is None and self._has_sent:
+        if self._start is None and self._has_sent:  # The pass has ended, and the next one checks its commands.
             self._start, self._step_at = b"", now + _AGAIN_S
         self.unanswered += len(commands)
+        # RAW marks a command without a session. None is needed, because a lost command is made anew by the next pass.
         return [(_KEY, RAW + encode(command)) for command in commands]
 
     def take_own(self, answers: list[Answer]) -> list[Answer]:

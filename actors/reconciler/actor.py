@@ -10,9 +10,10 @@ every `PASS_EVERY_S` seconds. Because a pass looks at the whole state rather tha
 comes too early can only delay a change, and never causes a server to be overlooked. Consul and Nomad use the same
 pattern.
 
-The actor has two more jobs on every server, whether or not that server leads. It tracks whether the server has the vote
-that it needs to be ready (readiness.py), and it remembers which servers have announced that they are stopping
-(stop_plan.py).
+The leader's reconciler also removes a server at an operator's request, and lifts a seal that has no purpose because
+this leader makes no backups. The actor has two more jobs on every server, whether or not that server leads. It tracks
+whether the server has the vote that it needs to be ready (readiness.py), and it remembers which servers have announced
+that they are stopping (stop_plan.py).
 """
 
 import asyncio
@@ -33,9 +34,11 @@ from transport.wire import Json
 
 PASS_EVERY_S = 2.0
 NEXT_PASS_S = 0.03
-"""Until the next pass after a change, which is probably committed then, or after an event during a pass."""
+"""The wait before the next pass after a change, which is probably committed by then, or after an event during a
+pass."""
 WAITING_PASS_S = 0.1
-"""Until the next pass when a change becomes due by itself."""
+"""The wait before the next pass while a change is about to become due without any event, as when a standby catches
+up."""
 ASK_TIMEOUT_S = 2.0
 
 _log = logger("quorate.reconciler")
@@ -69,6 +72,7 @@ class Reconciler(Actor):
     @handles(LeaderChanged)
     def _on_leader(self, msg: LeaderChanged, sender: Sender) -> None:
         self._leader_address, self._term = msg.address, msg.term
+        # A new leader is `ready` once it has committed an entry of its term. Before that, Raft takes no change.
         led, self._leads = self._leads, msg.is_me and msg.ready
         if self._leads and not led:
             # What was seen in an earlier leadership may have changed since.
@@ -124,7 +128,7 @@ class Reconciler(Actor):
         self._readiness.look(self.context.now(), view, reasons)
 
     async def _run(self) -> None:
-        """Make a pass when something has happened, or as soon as the last one wants."""
+        """Make a pass when something has happened, or after the wait that the last pass has asked for."""
         while True:
             next_pass_s = PASS_EVERY_S
             if self._leads:
@@ -132,6 +136,8 @@ class Reconciler(Actor):
                     next_pass_s = await self._pass()
                 except AskError as error:
                     _log.warning("cannot review the Raft configuration, trying again in %g s: %s", PASS_EVERY_S, error)
+            # An event has come during the pass. The next pass follows after a short wait instead of at once, so that a
+            # burst of events does not keep the reconciler running without a break.
             if self._woken.is_set():
                 next_pass_s = NEXT_PASS_S
                 self._woken.clear()
@@ -146,7 +152,9 @@ class Reconciler(Actor):
         if not view.is_leader:
             return PASS_EVERY_S
         if view.seal and not self._policy.backs_up:
-            # Without a target there is no ownership lease to wait for (actors/backups/final.py).
+            # A sealed cluster takes no writes. The actors for backups usually lift the seal, once the cluster has its
+            # ownership lease again. This leader has neither those actors nor a lease to wait for, so it lifts the seal
+            # here.
             if (await self.context.ref("raft").ask(SetSeal(self._term, ""), timeout_s=ASK_TIMEOUT_S)).value:
                 _log.info("this leader has no --backup-to, so the seal is lifted and the cluster accepts writes again")
             return WAITING_PASS_S
@@ -163,6 +171,7 @@ class Reconciler(Actor):
             refusal = await self._configure(change, decision.why)
             if not refusal:
                 return NEXT_PASS_S
+            # The planner then tries other changes first, so that a refused one does not block them.
             self._planner.refused(change, refusal)
         return WAITING_PASS_S if decision.look_again else PASS_EVERY_S
 
@@ -199,7 +208,7 @@ class Reconciler(Actor):
         server = next((s for s in view.servers if s.name == name), None)
         if not view.is_leader:
             return "this server is not the leader"
-        if not view.is_settled:
+        if not view.is_settled:  # Raft takes only one change at a time.
             return (
                 "another change is in progress, or the leader is new and does not know yet which servers respond: "
                 "try again soon"

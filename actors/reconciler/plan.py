@@ -27,13 +27,20 @@ have stored an entry.
 
 If Raft refuses a change, such as adding a 65th server, that change is tried again only when no other change is due.
 
-The rules use these words for a server, each of which is a method of `ClusterView`:
+The rules use these words for a server, most of which are methods of `ClusterView`:
 
-- It has *failed* if gossip says so. It is *failing* if the leader does not hear it, or it is *stalled*, which means
-  that it stores no entries. It is *lost* once either has lasted for `lost_s`.
-- It is *up* if both gossip and the leader hear it, and *healthy* if it has also caught up with the log.
-- It is *stale* if neither gossip nor the leader has heard of it for a long time.
+- It has *failed* if gossip says so. It is *failing* if it is *silent*, which means that the leader does not hear it, or
+  if it is *stalled*, which means that it stores no entries. It is *working* if it is not failing.
+- A failing server is *lost* once it has been failing or failed for `lost_s`, or has become stale.
+- It is *up* if it is working, and gossip does not even suspect it. Majorities are counted among the voters that are up.
+- It is *healthy* if it is working, has caught up with the log, and gossip at worst suspects it. A standby is *fit* to
+  vote once it has been healthy for long enough, and is neither suspected nor stopping.
+- It is *stale* if neither gossip nor the leader has heard of it for a long time. It is *dead* if it is stale, or has
+  been failed for `dead_s`.
 - It is *stopping* if it has announced its stop (stop_plan.py). It may come back, unlike a server that is *leaving*.
+
+A vote is *spare* if the cluster survives as many failures without it, like the fourth of four. A *move* takes a vote to
+another zone in two changes: a standby is promoted beyond the maximum, and then a voter is demoted.
 
 A *dispute* arises when the servers' stores differ and it is not clear which is right. Servers with equal stores form a
 *side*.
@@ -93,8 +100,8 @@ class MembershipPolicy:
     """What an operator decides about the configuration.  The leader's policy counts; all servers should have the same.
 
     voters_max: at most so many servers vote.
-    voters_min: no failed or stopping server loses its vote if fewer would vote then, unless a stopping one could
-        not leave otherwise.
+    voters_min: no failed or stopping server loses its vote if fewer servers than this would vote then. The exception
+        is a silent voter whose vote keeps a stopping server from leaving.
     stable_s: how long a standby must have been healthy before it gets a vote.
     lost_s: how long a voter must have failed, or been silent or stalled, before it loses its vote.
     dead_s: how long a server must have failed before it is removed; infinity for never.
@@ -114,7 +121,9 @@ class MembershipPolicy:
     def of(cls, config: NodeConfig) -> "MembershipPolicy":
         """The policy in a server's settings."""
         timing = config.raft_timing
-        # A server that is cut off may begin a successor, so the cluster must pause before it forgets that server.
+        # With --auto-recover, a server that is cut off may restore the backups into a new cluster once the ownership
+        # lease has expired. The old cluster pauses before then, but only while that server is in its configuration. So
+        # a failed server is kept for at least the lease's expiry.
         kept_s = OWNERSHIP_S[config.timing_profile] if config.auto_recover else 0.0
         return cls(
             voters_max=config.max_voters,
@@ -145,7 +154,10 @@ def is_working(server: ServerView, within_s: float) -> bool:
 
 
 def has_answered(server: ServerView, within_s: float) -> bool:
-    """Whether it works, and has certainly answered: a dead server matches nothing of a new leader's log."""
+    """Whether the server works, and has certainly answered in the last `within_s` seconds.
+
+    A new leader counts every server as heard. But a server's `match_index` stays 0 until it really answers that leader.
+    """
     return bool(server.match_index) and is_working(server, within_s)
 
 
@@ -316,7 +328,10 @@ class ClusterView:
         return all(voter.side != server.side for voter in self.voters if voter != server)
 
     def doubtful_voters(self, standby: ServerView) -> list[ServerView]:
-        """The voters that are not up, or have not answered since this standby came: it may be their replacement."""
+        """The voters that are not up, or have not answered since this standby became healthy.
+
+        The standby may have been started to replace a voter whose death nobody has noticed yet.
+        """
         since = self.observed.healthy_since[standby.id]
         return [voter for voter in self.voters if not self._has_answered(voter, since)]
 
@@ -339,11 +354,9 @@ class ClusterView:
         return ""
 
     def is_needed_despite_stop(self, server: ServerView) -> bool:
-        """Whether it is a stopping voter, and no majority of the others has answered since that is known.
+        """Whether this is a stopping voter, and no majority of the other voters has answered since its stop began.
 
-        A voter that was killed just before the stop still seems to be up.
-
-        So only answers from after the stop began are counted.
+        Earlier answers do not count, because a voter that was killed just before the stop still seems to be up.
         """
         since = self.observed.stopping_since.get(server.id)
         if since is None or self.is_local(server):
@@ -362,10 +375,10 @@ class ClusterView:
         return change.kind == "promote" or (is_voter and change.kind in ("demote", "remove"))
 
     def unproven(self, change: Configure) -> list[ServerView]:
-        """The servers that seem to be up, but have to store something before this change of the votes is made.
+        """The servers that seem to be up, but have to store an entry before this change of the votes is made.
 
-        That is a server which gains a vote, and a majority of the new voters.  A move between zones is in no hurry,
-        and waits for them all.
+        A server is *proven* if it has stored an entry lately. A server that gains a vote has to be proven, and so does
+        a majority of the voters after the change. A move between zones is in no hurry, and waits for all of them.
         """
         # An entry counts as proof if it was stored since the change began to wait, or shortly before.
         within_s = max(self.now - self.observed.probing_since, 0.0) + self.policy.heard_s
@@ -377,6 +390,7 @@ class ClusterView:
         is_move = change.kind == "promote" and len(after) > self.policy.voters_max and not self.stopping_voters
         if is_move or (len(up) - len(unproven)) * 2 <= len(after):
             return unproven
+        # A proven majority exists, so only the server that gains a vote can still hold the change up.
         return [server for server in unproven if server.id == change.id]
 
     def change(self, kind: str, server: ServerView) -> Configure:
@@ -391,8 +405,10 @@ class ClusterView:
     def _stable_s(self, server: ServerView) -> float:
         """For how long a standby must have been healthy before it gets a vote."""
         is_fresh = self.now - self.observed.leading_since < FRESH_LEADER_FACTOR * self.policy.stable_s
+        # The wait is waived under a new leader, while a stopping voter needs a replacement, and in a tiny cluster.
         if is_fresh or self.stopping_voters or len(self.voters) < STABILITY_WAIVED_BELOW_VOTERS:
             return 0.0
+        # The first stall is forgiven. The limit on the exponent only keeps the power from overflowing.
         relapses = max(self.observed.stalls[self._incarnation(server)] - 1, 0)
         return min(self.policy.stable_s * float(RELAPSE_FACTOR ** min(relapses, 10)), _HOUR_S)
 
@@ -439,12 +455,12 @@ class Planner:
         due, reasons = _apply_rules(cluster)
         needs_probe = _hold_unproven(cluster, due, reasons)
         refused = self._refused = self._still_due(due, view.configuration_index)
-        new = next((change for change in due if change not in refused), None)
-        if new is not None:
-            reasons[new.id] = due[new]
+        untried = next((change for change in due if change not in refused), None)
+        if untried is not None:
+            reasons[untried.id] = due[untried]
         reasons |= {change.id: RefusalReason(f"refused: {why}") for change, why in refused.items()}
-        look_again = new is not None or any(isinstance(reason, WaitReason) for reason in reasons.values())
-        change = new or next(iter(refused), None)  # A refused change is tried again only if nothing else is due.
+        look_again = untried is not None or any(isinstance(reason, WaitReason) for reason in reasons.values())
+        change = untried or next(iter(refused), None)  # A refused change is tried again only if nothing else is due.
         why = "" if change is None else due[change]
         refused_ids = frozenset(server for server, reason in reasons.items() if isinstance(reason, RefusalReason))
         texts = {server: str(reason) for server, reason in reasons.items()}  # msgspec encodes no subclass of str
@@ -467,7 +483,11 @@ class Planner:
         return ClusterView(self.policy, now, {member.id: member for member in members}, view, self._observed, stopping)
 
     def _still_due(self, due: Container[Configure], base_index: int) -> dict[Configure, str]:
-        """The refused changes, as changes of the present configuration."""
+        """The refused changes that a rule still wants.
+
+        A change names the index of the configuration that it is based on. So an old refusal gets the present index, or
+        it would not equal the same change in `due`.
+        """
         refused = {replace(change, base_index=base_index): why for change, why in self._refused.items()}
         return {change: why for change, why in refused.items() if change in due}
 
@@ -505,7 +525,10 @@ def _apply_rules(cluster: ClusterView) -> tuple[dict[Configure, str], dict[str, 
 
 
 def _hold_unproven(cluster: ClusterView, due: dict[Configure, str], reasons: dict[str, str]) -> bool:
-    """Take all changes of the votes out of `due` if the first one depends on unproven disks; returns whether it did."""
+    """Take all changes of the votes out of `due` if the first one depends on unproven servers; returns whether it did.
+
+    The later changes wait too, so that they cannot overtake a more urgent one.
+    """
     changes = [*filter(cluster.changes_votes, due)]
     unproven = cluster.unproven(changes[0]) if changes else []
     observed = cluster.observed
@@ -558,6 +581,8 @@ def _additions(cluster: ClusterView) -> Outcomes:
 def _addition(cluster: ClusterView, member: GossipMember) -> Outcomes:
     """Add a member, or first remove a server that has its address, its name or the last free place."""
     addition = Configure("add_standby", cluster.view.configuration_index, member.id, member.name, member.address)
+    # `holder` has the member's address, and `namesake` has its name. A server that came back with an empty data
+    # directory has a new id, so its old self is usually both.
     holder = next((server for server in cluster.view.servers if server.address == member.address), None)
     namesake = next((server for server in cluster.view.servers if server.name == member.name), None)
     for other, what in ((holder, "address"), (namesake, "name")):
@@ -570,7 +595,7 @@ def _addition(cluster: ClusterView, member: GossipMember) -> Outcomes:
                 why_wait = f"waiting: {other.name} must be removed first, because it had the same {what}"
                 yield _no_change(member.id, WaitReason(why_wait))
                 return
-    if holder is not None:
+    if holder is not None:  # The loop has passed it over, so it is alive or is this leader.
         yield _no_change(
             member.id, RefusalReason(f"refused: {holder.name} is alive at the same address {member.address}")
         )
@@ -584,7 +609,7 @@ def _addition(cluster: ClusterView, member: GossipMember) -> Outcomes:
 
 
 def _votes(cluster: ClusterView) -> Outcomes:
-    """The promotion or demotion that is due, and why each server votes or does not.
+    """Rule 4: the promotion or demotion that is due, and why each server votes or does not. These are the cases:
 
     1. A spare vote is taken at once from a voter that is stopping.  If its stop would end the quorum, silent voters
        lose their votes first, down to `--min-voters`.
@@ -595,7 +620,7 @@ def _votes(cluster: ClusterView) -> Outcomes:
     4. While a voter is in doubt but is not lost yet, a standby that may have to replace it waits.
     5. Otherwise a standby that is fit gets a vote, up to the maximum.  While a voter is stopping, one more may vote,
        which makes that voter's vote a spare one.  The zone with the fewest votes comes first.
-    6. If all voters are up and the zones are uneven, a standby gets one vote more than the maximum, and rule 2 ends the
+    6. If all voters are up and the zones are uneven, a standby gets one vote more than the maximum, and case 2 ends the
        move.  In this order the cluster survives as much on the way as before.  In a dispute such a move is made only
        for a side without a vote.
 
@@ -609,10 +634,11 @@ def _votes(cluster: ClusterView) -> Outcomes:
 
 
 def _surplus(cluster: ClusterView, voters: list[ServerView]) -> Outcomes:
-    """The demotions of voters that are too many: rules 1 and 2 of `_votes`."""
+    """The demotions of voters that are too many: cases 1 and 2 of `_votes`."""
     policy = cluster.policy
     others = [voter for voter in voters if not cluster.is_local(voter)]
     staying = [voter for voter in voters if cluster.is_up(voter) and voter.id not in cluster.stopping]
+    # The stop would leave no majority. With fewer voters, those that stay may be one again.
     if cluster.stopping_voters and len(voters) > policy.voters_min and len(staying) * 2 <= len(voters):
         for voter in filter(cluster.is_failing, voters):
             yield _unless_needed(cluster, "demote", voter, "demoting: it is down, and a stop would end the quorum")
@@ -620,9 +646,11 @@ def _surplus(cluster: ClusterView, voters: list[ServerView]) -> Outcomes:
         for voter in others:
             if voter.id in cluster.stopping:
                 yield _unless_needed(cluster, "demote", voter, "demoting: it is stopping")
+    # While a voter is stopping, one more than the maximum may vote, so that its replacement is promoted first.
     if len(voters) > policy.voters_max + bool(cluster.stopping_voters):
         votes = cluster.votes_by_zone
-        # `min` takes the first of equal voters, so this order decides between them.
+        # `min` prefers a voter that is not up, and then one that is not the only vote of its side. Among equals it
+        # takes the first in this order: the zone with the most votes, and then the shortest log.
         others.sort(key=lambda voter: (-votes[cluster.zone(voter)], voter.match_index or 0, voter.id))
         least_needed = min(others, key=lambda voter: (cluster.is_up(voter), cluster.is_vote_of_side(voter)))
         why = f"demoting: there are {len(voters)} voters (--max-voters {policy.voters_max})"
@@ -630,7 +658,7 @@ def _surplus(cluster: ClusterView, voters: list[ServerView]) -> Outcomes:
 
 
 def _standbys(cluster: ClusterView, voters: list[ServerView]) -> Outcomes:
-    """The next step towards a vote for one standby, and a reason for each standby: rules 3 to 6 of `_votes`."""
+    """The next step towards a vote for one standby, and a reason for each standby: cases 3 to 6 of `_votes`."""
     standbys = [server for server in cluster.view.servers if not server.voter]
     votes = cluster.votes_by_zone
     standbys.sort(key=lambda standby: votes[cluster.zone(standby)])
@@ -638,7 +666,7 @@ def _standbys(cluster: ClusterView, voters: list[ServerView]) -> Outcomes:
     fit = [standby for standby in standbys if not obstacles[standby.id]]
     voters_max = cluster.policy.voters_max
     is_full = len(voters) >= voters_max + bool(cluster.stopping_voters)
-    if fit and len(voters) <= voters_max:
+    if fit and len(voters) <= voters_max:  # Above the maximum, a voter has to be demoted first.
         yield from _candidate(cluster, fit[0], is_full=is_full)
     for standby in standbys:
         if not cluster.is_alive(standby):
@@ -657,15 +685,19 @@ def _standbys(cluster: ClusterView, voters: list[ServerView]) -> Outcomes:
 def _is_move_due(cluster: ClusterView, standby: ServerView) -> bool:
     """Whether this standby should take a vote from another zone or side.  Failures and departures come first."""
     votes = cluster.votes_by_zone
+    # There are exactly `voters_max` voters, and each of them is up and is not stopping.
     is_at_rest = votes.total() == len(cluster.voters) == cluster.policy.voters_max
     is_leaving = any(cluster.status(voter.id) in _GONE for voter in cluster.voters)
     if not is_at_rest or is_leaving:
         return False
     if cluster.has_sides:
+        # The standby's side has no vote, and some voter can give up its vote without leaving its own side with none.
         others = [voter for voter in cluster.voters if not cluster.is_local(voter)]
         return cluster.is_vote_of_side(standby) and not all(map(cluster.is_vote_of_side, others))
+    # Between machines, a vote moves only if the loss of one machine would end the quorum. A rollout's new pods often
+    # run on new machines, so needless moves would give a bad release a majority.
     if cluster.spreads_over_nodes and not vital_zones(votes.elements(), len(cluster.voters)):
-        return False  # A rollout's new pods often have new nodes.  Needless moves would give a bad release a majority.
+        return False
     return evens_out(votes, cluster.zone(standby))
 
 
@@ -681,7 +713,15 @@ def _move(cluster: ClusterView, standby: ServerView, obstacle: str) -> RuleOutco
 
 
 def _candidate(cluster: ClusterView, standby: ServerView, *, is_full: bool) -> Outcomes:
-    """The next step to a vote for a standby that is fit."""
+    """The next step to a vote for a standby that is fit. `is_full` says that no further server may vote.
+
+    With at most five voters, for example:
+
+    - Of three voters, one is lost. It is demoted, and a later pass promotes the standby.
+    - Of three voters, one has just gone silent. The standby waits to see whether it has to replace that voter.
+    - Three voters answer. The standby becomes the fourth.
+    - Of five voters, none is lost or in doubt. This yields nothing, and `_standbys` gives the reason.
+    """
     voters = cluster.voters
     # The standby takes a lost voter's vote, unless one more vote is wanted anyway to make an even number odd.
     replaces = is_full or len(voters) % 2 == 1 or cluster.policy.has_spare_vote(len(voters))
@@ -704,11 +744,11 @@ def _candidate(cluster: ClusterView, standby: ServerView, *, is_full: bool) -> O
 
 
 def _dead_servers(cluster: ClusterView) -> Outcomes:
-    """The removals of dead servers that are due, and why others are kept.
+    """Rule 5: the removals of dead servers that are due, and why others are kept.
 
-    Dead are stale servers, and those that have failed for longer than `--dead-server-timeout`.  Servers without a vote
-    go first, since nothing depends on them.  A voter is only removed while `--min-voters` still vote then, and never
-    one of two: a cluster that loses its servers one by one must not shrink with them to none (consul#5922).
+    Stale servers go first, and within each group those without a vote, since nothing depends on them. A voter is only
+    removed while `--min-voters` still vote then, and never one of two, because a cluster that loses its servers one by
+    one must not shrink with them to none (consul#5922). If too many standbys have failed, the oldest goes early.
     """
     dead_s = cluster.policy.dead_s
     kept = "kept" if dead_s == inf else f"kept for {_span(dead_s)} (--dead-server-timeout)"
@@ -748,7 +788,7 @@ def _why_keep(cluster: ClusterView, server: ServerView) -> str:
 
 
 def _lost_votes(cluster: ClusterView) -> Outcomes:
-    """The demotions of voters that only make the majority larger.  A spare vote goes as soon as its server fails."""
+    """Rule 6: demote the voters that only make the majority larger. A spare vote goes as soon as its server fails."""
     voters = cluster.voters
     if len(voters) <= cluster.policy.voters_min:
         return

@@ -1,6 +1,7 @@
 """Plans what a stopping server does with its leadership and its vote. actors/server/stopping.py takes the steps.
 
-The server first tells all members that it is stopping, so that neither the current nor the next leader relies on it.
+The server first sends all members a *notice* that it is stopping, so that neither the current nor the next leader
+relies on it. A server that stops keeps its place in the cluster, whereas one that *leaves* is removed.
 
 1. If all servers are stopping, the server changes nothing, so that the cluster can start again as it was.
 2. A leader transfers its leadership to a voter that stays. It waits a while for a voter that has loaded its store.
@@ -42,7 +43,7 @@ NOTICE_S = 10.0
 TOGETHER_S = 0.25
 """Servers that are told to stop within this time hear of each other before one of them leaves."""
 VOTE_WAIT_S = 4.0
-"""How long a voter waits to lose its vote."""
+"""How long a stopping server is *patient*: it waits for a successor, or for the leader to change the votes."""
 NEWCOMERS_S = 0.5
 """The last servers wait so long for gossip to tell of a new one, which could take the cluster over.  A new
 server waits as long for the answer to its join."""
@@ -59,13 +60,17 @@ class StopNotices:
     """The notices that a server has received."""
 
     _until: dict[StopNotice, float] = field(factory=dict)
+    """When each notice runs out."""
 
     def add(self, now: float, notice: StopNotice) -> None:
         """Keep a notice, and forget those that have run out."""
         self._until = {old: until for old, until in self._until.items() if now < until} | {notice: now + NOTICE_S}
 
     def stopping(self, now: float, members: Iterable[GossipMember]) -> set[str]:
-        """The ids of the members that are stopping.  One that has started again has a higher incarnation."""
+        """The ids of the members that are stopping.
+
+        A member's *incarnation* is a number in gossip that rises when it starts again, which ends its earlier notices.
+        """
         running = {member.id: member.incarnation for member in members if member.status in _RUNNING}
         return {
             notice.id
@@ -97,7 +102,7 @@ class Handover:
         """The next step.  `view` is the leader's, or this server's own while no leader answers."""
         statuses = {member.id: member.status for member in members}
         voters = [server for server in view.servers if server.voter]
-        # `running` has the servers that answer, and `staying` has the others among them that are not stopping too.
+        # `running` has the servers that seem to run. `staying` has those that will go on, so never this server.
         running = [server for server in view.servers if self._runs(server, statuses.get(server.id), view)]
         staying = [
             server
@@ -119,6 +124,7 @@ class Handover:
             return StopStep("wait" if is_patient and self._may_get_heir(now, statuses, stopping, view) else "stop")
         # Step 2.
         if view.is_leader and view.local == self.server_id:
+            # While there is time, a voter that is still loading its store or applying the log is no successor.
             if successors := [
                 server for server in staying if server.voter and not (server.is_catching_up and is_patient)
             ]:
@@ -129,16 +135,16 @@ class Handover:
         # Step 3.
         if is_patient and (self._may_lose_vote(view, staying) or self._may_get_vote(now, voters, staying)):
             return StopStep("wait")
-        # Step 5.
+        # Step 5 comes before step 4 here, because the two exclude each other.
         if not self.leaves:
             return StopStep("wait" if is_patient and self._may_save_quorum(now, view, staying) else "stop")
-        # Step 4. It takes a leader, and first waits for the notices of servers that were stopped at the same time.
+        # Step 4. Leaving needs a leader, and first waits for the notices of servers that were stopped at the same time.
         return StopStep("leave" if view.is_leader and now - self.began >= TOGETHER_S else "wait")
 
     def _may_be_added(self, now: float, statuses: Mapping[str, str], stopping: Container[str]) -> bool:
         """Whether a leader may be adding this new server.  Its entries, or the answer to the join, are on their way."""
         others = {server_id: status for server_id, status in statuses.items() if server_id != self.server_id}
-        if not others:
+        if not others:  # No server has answered its join yet.
             return now - self.began < NEWCOMERS_S
         return any(status == MemberStatus.ALIVE and server_id not in stopping for server_id, status in others.items())
 
@@ -151,6 +157,8 @@ class Handover:
             return False
         known = {self.server_id, *(server.id for server in view.servers)}
         alive = [server_id for server_id, status in statuses.items() if status == MemberStatus.ALIVE]
+        # Either gossip may not have told of a new server yet, or it lists one that the configuration lacks. A lone
+        # server and a sealed cluster do not wait for the former.
         is_early = len(known) > 1 and not view.seal and now - self.began < NEWCOMERS_S
         return is_early or any(server_id not in known and server_id not in stopping for server_id in alive)
 
@@ -176,19 +184,28 @@ class Handover:
         )
 
     def _may_save_quorum(self, now: float, view: RaftView, staying: Container[ServerView]) -> bool:
-        """Whether the quorum would end with this voter, but the leader can save it by demoting silent voters (step
-        5)."""
+        """Whether the quorum would end with this voter, unless the leader demotes silent voters first (step 5).
+
+        For example, two of five voters are dead, and this one stops. Two of five would be no quorum, but two of three
+        are.
+        """
         voters = [server for server in view.servers if server.voter]
         others = [voter for voter in voters if voter.id != self.server_id]
+        # A standby's stop ends no quorum, and the leader demotes nobody below `--min-voters`.
         if len(others) == len(voters) or len(voters) <= self.policy.voters_min:
             return False
-        # A voter that ended just before this stop was heard a moment ago, too.
+        # Only answers from after this stop began count, because a voter that ended just before was heard lately too.
         within_s = min(self.policy.heard_s, now - self.began)
         heard = [voter for voter in others if voter.id == view.local or has_answered(voter, within_s)]
+        # Some voter is silent, and the voters that answer and stay are no majority.
         return len(heard) < len(others) and sum(voter in staying for voter in heard) * 2 <= len(voters)
 
     def _may_get_vote(self, now: float, voters: list[ServerView], staying: Container[ServerView]) -> bool:
-        """Whether the leader may have chosen this standby to succeed a voter, just before its notice came."""
+        """Whether the leader may have chosen this standby to replace a voter, just before this server's notice arrived.
+
+        The standby then waits a moment, because it would otherwise exit just as it gets a vote that the quorum may
+        need.
+        """
         is_standby = all(voter.id != self.server_id for voter in voters)
         return is_standby and now - self.began < TOGETHER_S and any(voter not in staying for voter in voters)
 
@@ -233,7 +250,13 @@ class RollCall:
 
 
 Verdict = Literal["go", "wait", "ask", "saved", "missed"]
-"""go: the cluster goes on.  ask: ask the leader for the final backup.  saved, missed: the cluster has ended so."""
+"""What a stopping server does next:
+
+- "go": exit, because the cluster goes on without this server.
+- "wait": make another roll call.
+- "ask": ask the leader for the final backup, and then make another roll call.
+- "saved" and "missed": exit, because the cluster has ended, with or without a final backup.
+"""
 
 
 @define
@@ -243,8 +266,9 @@ class FinalBackupPlan:
     server_id: str
     began: float
     _unsaved_index: float = field(default=inf, init=False)
-    """The latest configuration without a final backup that a leader has shown during this stop."""
+    """The index of the latest configuration that a leader has shown during this stop with a seal other than "saved"."""
     _saved_at: float = field(default=inf, init=False)
+    """When this server learned that the final backup is stored."""
 
     @property
     def is_saved(self) -> bool:
@@ -260,12 +284,13 @@ class FinalBackupPlan:
         view = roll.view
         statuses = {member.id: member.status for member in members}
         own = next((server for server in view.servers if server.id == self.server_id), None)
-        # A seal from before this stop proves nothing while a leader may be about to lift it.
+        # A "saved" seal may be left from an earlier stop, and a leader may be about to lift it and take writes. So it
+        # counts only if it is newer than a configuration without it that a leader has shown during this stop.
         if view.seal == "saved" and view.configuration_index > self._unsaved_index:
             self.hear_saved(now)
         elif view.seal != "saved" and view.is_leader:
             self._unsaved_index = view.configuration_index
-        if own is None or roll.quorum_stays:
+        if own is None or roll.quorum_stays:  # A server outside the configuration has no part in the quorum.
             return "go"
         if self.is_saved:
             return "wait" if now - self._saved_at < LINGER_S and self._is_awaited(statuses, view) else "saved"
@@ -289,16 +314,16 @@ class FinalBackupPlan:
         return "ask" if view.is_leader and (own.voter or view.seal) else "wait"
 
     def _is_awaited(self, statuses: Mapping[str, str], view: RaftView) -> bool:
-        """Whether another server needs this one to learn how the cluster has ended, or to leave it."""
+        """Whether this server must stay so that another can leave, or can learn how the cluster has ended."""
         if not view.is_leader:
             return False
         others = [
             server for server in view.servers if server.id != self.server_id and statuses.get(server.id) in _RUNNING
         ]
         if any(status == MemberStatus.LEAVING for server_id, status in statuses.items() if server_id != self.server_id):
-            return True  # also one that is removed already, since only the leader can tell it so
+            return True  # Even a server that is removed already needs a leader to tell it so.
         if others and view.seal == "held":
-            return True  # the seal does not say that all is saved, so they have to ask the leader
+            return True  # This seal does not say that all is saved, so the others have to ask the leader.
         # A leader also stays until the servers that it hears have stored the last change of the seal.
         heard = [server for server in others if is_working(server, LINGER_S)]
         return view.local == self.server_id and any(

@@ -9,8 +9,11 @@
 4. Messages are frozen Structs, registered with `transport.wire.message`.
 
 `Ref.tell` sends a message and does not wait, whereas `Ref.ask` waits for the answer. A message that cannot be delivered
-becomes a *dead letter*, which is counted and logged. Besides `Actor` and `Context`, this file has what they hand out:
-refs, timers, the `Sender` of a message, and the errors of an ask. `life` is always an `Incarnation` (system.py), which
+becomes a *dead letter*, which is counted and logged. A *turn* is one stretch in which an actor handles its waiting
+messages, and the *links* are the connections to other servers and to clients.
+
+Besides `Actor` and `Context`, this file has what they hand out: refs, timers, the `Sender` of a message, and the errors
+of an ask. `Asks` matches answers to the asks that wait for them. `life` is always an `Incarnation` (system.py), which
 does the work behind a context.
 """
 
@@ -82,6 +85,7 @@ class RemoteError(AskError):
 
 
 _BY_NAME: dict[str, type[AskError]] = {"MailboxFull": MailboxFull, "ActorDied": ActorDied, NO_ACTOR: ActorDied}
+"""The error replies that the runtime itself sends. They raise the same errors for a remote actor as for a local one."""
 
 
 def error_of(reply: ErrorReply) -> AskError:
@@ -91,9 +95,10 @@ def error_of(reply: ErrorReply) -> AskError:
 
 
 class Asks:
-    """The open asks of one server.
+    """The asks of one server that are waiting for an answer, each under its own number.
 
-    `first`, their first number, is random: a reply to an ask of the server's previous run must not answer one of this.
+    `first` is the first number. It is random, so that a late reply to an ask from before the server's restart cannot
+    answer a new ask.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, *, first: int, limit: int) -> None:
@@ -124,7 +129,7 @@ class Asks:
         self._open.pop(number, None)
 
     def answer(self, number: int, reply: object) -> bool:
-        """Pass a reply to the sender of an ask.  False when that has stopped waiting."""
+        """Pass a reply to the sender of an ask. Returns False if that sender has stopped waiting."""
         found = self._open.pop(number, None)
         if found is None or found[0].done():
             return False
@@ -146,9 +151,10 @@ class Asks:
 
 
 class Ref:
-    """An actor to tell or ask, by its name and the address of its server, None for this one.
+    """An actor to tell or ask. `address` is that of the actor's server, or None for this server.
 
-    A ref stays valid after a restart: it names the actor, not one incarnation.
+    A ref stays valid after a restart, because it names the actor and not one incarnation. `owner` is the name of the
+    actor that sends through this ref.
     """
 
     __slots__ = ("_owner", "_routes", "_system", "actor", "address")
@@ -159,7 +165,7 @@ class Ref:
         self._system = system
         self._owner = owner
         self._routes: dict[type, MessageRoute] = {}
-        """How each class of message is framed and in which lane it travels. It is cached, because sending is a hot
+        """How each class of message is framed, and whether it is urgent. It is cached, because sending is a hot
         path."""
 
     def __repr__(self) -> str:
@@ -234,7 +240,7 @@ class Timer:
     __slots__ = ("_due_s", "_handle", "_is_queued", "_life", "_message", "_number", "_period_s")
 
     RETRY_S = 0.01
-    """How soon a single timer that met a full mailbox tries again: its actor may depend on it."""
+    """How soon a one-time timer tries again if the mailbox was full. A periodic timer just waits for its next tick."""
 
     def __init__(self, life: Incarnation, number: int, message: object, delay_s: float, period_s: float | None) -> None:
         self._message = message
@@ -262,9 +268,10 @@ class Timer:
         """Plan the next tick of a periodic timer, and put the stub into the mailbox unless it is still there."""
         system = self._life.system
         loop = system.loop
+        # Each timer that fires also measures how late the event loop is.
         system.loop_lag.note(self._due_s)
         if self._period_s is not None:
-            # Missed ticks are skipped.  At least 0: the loop may call slightly early.
+            # Missed ticks are skipped. The loop may call slightly early, which would give -1 without the `max`.
             missed = max((loop.time() - self._due_s) // self._period_s, 0.0)
             self._due_s += (missed + 1) * self._period_s
             self._handle = loop.call_at(self._due_s, self._fire)
@@ -307,7 +314,8 @@ class Sender(Struct, frozen=True, gc=False):
     routing_id: bytes | None = None
     """Identifies a client at the links; None for an actor."""
     key_file: str = ""
-    """Names a client's limited key file, whose connections share their limits.  Admission sets it."""
+    """The name of the client's key file, if that file gives only limited rights. All connections that use the file
+    share one rate limit and one share of the memory. The server's admission of clients sets this field."""
 
     @property
     def client(self) -> bytes | str:
@@ -316,7 +324,7 @@ class Sender(Struct, frozen=True, gc=False):
 
     @property
     def is_local(self) -> bool:
-        """Whether it is part of this server.  Nothing that comes by a link can look so."""
+        """Whether the sender is part of this server. A message from a link always has an address or a routing id."""
         return not self.address and self.routing_id is None
 
 
@@ -385,7 +393,8 @@ class Context:
         self.now: Callable[[], float] = life.system.clock
         """Seconds on the monotonic clock, which stands still while the machine sleeps."""
         self.boot_now: Callable[[], float] = life.system.boot_clock
-        """Seconds on a clock that goes on meanwhile, for promises to other servers (transport/system/clock.py)."""
+        """Seconds on a clock that keeps running while the machine sleeps. Use it for time limits that other servers
+        rely on, because their clocks have kept running too."""
 
     @property
     def me(self) -> Ref:
@@ -403,14 +412,14 @@ class Context:
         ref = self._refs.get(key)
         if ref is None:
             if len(self._refs) >= self._life.system.limits.refs_per_actor:
-                self._refs.clear()
+                self._refs.clear()  # Addresses come and go, and a ref is cheap to make again.
             ref = self._refs[key] = self._life.system.ref(actor, address, owner=self.name)
         return ref
 
     def after(self, delay_s: float, msg: object) -> Timer:
         """Put `msg` at the tail of this actor's mailbox in `delay_s` seconds, unless this incarnation ends before.
 
-        At the tail: an actor handles the input that waits before a timer acts on its absence.
+        The message goes to the tail, so that a timeout cannot overtake the very answer that it is waiting for.
         """
         return self._life.start_timer(delay_s, msg, period_s=None)
 
@@ -423,9 +432,9 @@ class Context:
         return self._life.spawn(coro, name)
 
     def from_thread(self, callback: Callable[[T], None]) -> Callable[[T], None]:
-        """A function by which another thread has `callback` run on the event loop, unless this incarnation ends before.
+        """Wrap `callback` in a function that another thread may call, and that has the callback run on the event loop.
 
-        An exception of the callback is a crash of the actor.
+        The callback is dropped if this incarnation has ended by then. If it raises an exception, the actor crashes.
         """
         life = self._life
 
@@ -436,7 +445,7 @@ class Context:
         return hand_over
 
     def reply(self, sender: Sender, msg: object) -> None:
-        """Answer an ask whose handler has returned None, or will.  Nothing is sent to a sender that did not ask."""
+        """Answer an ask yourself, instead of by the handler's result. Nothing is sent to an actor that did not ask."""
         self._life.reply(sender, msg)
 
     def pass_on(self, actor: str, msg: object, sender: Sender) -> None:
@@ -448,7 +457,7 @@ class Context:
         return self._life.system.is_full(sender)
 
     def excuse(self) -> None:
-        """Suppress the slow-handler warning for the running handler, which logs its own."""
+        """Suppress the warning that the running handler is slow, because that handler logs its own warning."""
         watch = self._life.system.handler_watch
         watch.excused = watch.current
 

@@ -1,9 +1,12 @@
-"""A frame in a mailbox consists of the number of an `ask`, a head, and the body of the message.
+"""Defines the *frame*, which is the bytes of one message in a mailbox.
+
+A frame has three parts: a prefix with the number of the ask and the size of the head, the head, and the message's body.
 
 The head names the message's kind and its sender. Many messages between two actors have the same head, so it is encoded
 and decoded only once. Frames between servers have a different head (transport/wire.py).
 
-A *tell* is a message that expects no answer, and an *ask* is numbered so that its answer can find it.
+A *tell* is a message that expects no answer, and has the number 0. An *ask* is numbered so that its answer can find it.
+That number differs for each ask, which is why it is not part of the head.
 """
 
 from __future__ import annotations
@@ -25,7 +28,11 @@ read_prefix: Final = _PREFIX.unpack_from
 
 
 class FrameHead(Struct, array_like=True, frozen=True, gc=False):
-    """What a message is, and who sent it; the fields are those of a Sender."""
+    """A message's kind and its sender.
+
+    An actor of this server has no `address` and no `routing_id`. An actor of another server has that server's
+    `address`, and a client has only the `routing_id` of its connection. `server` is a server's id.
+    """
 
     kind: str
     server: str = ""
@@ -39,7 +46,7 @@ class FrameHead(Struct, array_like=True, frozen=True, gc=False):
 
 
 class MessageRoute(Struct, frozen=True, gc=False):
-    """How messages with the same head travel."""
+    """All that can be worked out once for the messages with the same head: their first bytes, and how they queue."""
 
     head: FrameHead
     packed: bytes
@@ -47,12 +54,11 @@ class MessageRoute(Struct, frozen=True, gc=False):
     told: bytes
     """All that comes before the body in the frame of a tell."""
     urgent: bool
-    """Whether the messages take the mailbox's control lane, and the urgent lane between servers."""
+    """Whether the messages overtake ordinary ones, both in a mailbox and between servers."""
     owed: bool
     """Whether the receiver waits for the messages, so that even a full mailbox must accept them."""
     wakes: bool
-    """Whether a message gives its receiver a turn. A *lazy* message does not, and is handled with the next other
-    one."""
+    """Whether a message gives its receiver a turn. A *lazy* one does not, and waits until another message does."""
 
     def asked(self, ask: int) -> bytes:
         """All that comes before the body in the frame of this ask."""
@@ -60,7 +66,11 @@ class MessageRoute(Struct, frozen=True, gc=False):
 
 
 def route_of(head: FrameHead) -> MessageRoute:
-    """The route of messages with this head.  Only an actor of this server can be owed one."""
+    """The route of messages with this head.
+
+    A message is owed or lazy only if it comes from an actor of this server. Otherwise a client or another server could
+    fill a mailbox beyond its limit, or with messages that nothing wakes the actor for.
+    """
     kind = head.kind
     is_local = not head.address and head.routing_id is None
     packed = msgspec.msgpack.encode(head)

@@ -1,8 +1,9 @@
 """Finds code that blocks the event loop, and measures how late the loop is.
 
-`HandlerWatch` has a thread that wakes up regularly. It logs the stack of a handler that runs for too long (`look`), and
-that of any other code which blocks the loop, such as the program's own (`look_at_loop`). `LoopLag` measures by how much
-timers are late, which gossip needs in order not to blame other servers for this server's delays.
+`HandlerWatch` has a thread that wakes up regularly for a *look*. It logs the stack of an actor's handler that runs for
+too long (`look`), and that of any other code which blocks the loop, such as the program's own (`look_at_loop`). A slow
+handler that ends between two looks is logged without a stack (`finished`). `LoopLag` measures by how much timers are
+late, which gossip needs in order not to blame other servers for this server's delays.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ HANGS_S: Final = 10.0
 BLOCKED_S: Final = 2.0
 """A loop that stands still for this long is blocked: other servers take this one for dead."""
 WARNS_S: Final = 300.0
-"""How long `health` mentions a blocked loop, since a probe gets no answer while it lasts."""
+"""How long `health` mentions a block after its end. During the block, the server cannot answer `health` at all."""
 
 Running = tuple[str, str, float]
 """A handler at work: the actor's label, the message kind, and when it began."""
@@ -57,8 +58,8 @@ class HandlerWatch:
     The stack can only be read while the handler runs, and then the event loop runs nothing else.  So a thread looks
     every `period_s`.  asyncio's debug mode would give the duration alone, and slows every callback.
 
-    An actor's cell sets `current` before each handler and clears it after.  That is one assignment, so the thread never
-    sees half of it.
+    The runtime sets `current` before each handler and clears it afterwards. That is one assignment, so the thread never
+    sees half of it. Each call of a handler gets a new tuple, so `is` tells the calls apart.
     """
 
     def __init__(self, clock: Callable[[], float], *, slow_s: float, period_s: float) -> None:
@@ -71,19 +72,21 @@ class HandlerWatch:
         self.excused: Running | None = None
         """A handler that logs itself how long it takes."""
         self.explain: Callable[[], str] = lambda: ""
-        """Says what a blocked loop is busy with, and the way out; "" if that is not known."""
+        """The server may set this to explain a known cause of a blocked loop, and its remedy. It returns ""
+        otherwise."""
         self.overdue_s: Callable[[], float] = lambda: 0.0
-        """How long the loop has been late for a timer."""
+        """How overdue the loop's next measurement of its lag is. The system sets this to `LoopLag.overdue_s`."""
         self._late_looks = 0
         """How many looks in a row have found the loop late."""
         self._block: tuple[float, float, str] = (-inf, 0.0, "")
-        """Of the last block: when it was seen last, how long it had lasted, and where."""
+        """The latest block: when it was last seen, how long it had lasted, and the name of the blocking function."""
         self._watched_thread = threading.get_ident()
+        """The event loop's thread, in which this object has to be created."""
         self._stopped = threading.Event()
         self._thread: threading.Thread | None = None
 
     def start(self) -> None:
-        """Start the thread.  It finds each handler that runs longer than `slow_s` and `period_s` together."""
+        """Start the thread. It is sure to find each handler that runs for longer than `slow_s + period_s`."""
         self._thread = threading.Thread(target=self._run, name="quorate-watch", daemon=True)
         self._thread.start()
 
@@ -110,7 +113,8 @@ class HandlerWatch:
 
     def look_at_loop(self) -> None:
         """Log a blocked loop with its stack, once. The blocking code may be the program's, outside of any handler."""
-        # Looks are counted instead of seconds: in a process that was suspended, this thread has stood still too.
+        # Looks are counted instead of seconds. If the whole process was suspended, the loop is very late although no
+        # code has blocked it. This thread has then stood still too, and counts only one late look.
         self._late_looks = self._late_looks + 1 if self.overdue_s() >= self._period_s else 0
         blocked_s = self._late_looks * self._period_s
         if blocked_s < BLOCKED_S:
@@ -138,7 +142,7 @@ class HandlerWatch:
         return [line] if ago_s < WARNS_S else []
 
     def finished(self, running: Running) -> None:
-        """Log a handler that took longer than `slow_s`, unless it does so itself."""
+        """Log how long a slow handler took. The caller has checked that it took at least `slow_s`."""
         if running is self.excused:
             return
         actor, kind, began = running
@@ -153,10 +157,10 @@ class HandlerWatch:
 
 
 class LoopLag:
-    """How late the event loop calls what is due.
+    """Measures how late the event loop calls its timers.
 
-    It has a timer of its own every `period_s`.  The actors' timers call `note`: they show shorter stalls, and cost no
-    further wake-ups.
+    It has a timer of its own, which fires every `period_s`. That one misses a short stall between two firings. So the
+    actors' timers report their lateness too, through `note`, which costs no further wake-ups.
     """
 
     _PERIODS = 2
@@ -171,7 +175,7 @@ class LoopLag:
         self._timer = loop.call_later(period_s, self._measure)
 
     def value_s(self) -> float:
-        """The worst lag of the last periods, that of an overdue measurement included."""
+        """The worst lag of the last periods and the current one. A timer that is overdue right now counts too."""
         return max(self.overdue_s(), self._worst_s, *self._recent)
 
     def overdue_s(self) -> float:

@@ -19,7 +19,8 @@ actors of a supervisor are called its children.
 
 `RestartPolicy` makes these decisions, and `Supervisor` carries them out in a single task. That task first deals with
 every crash by stopping the affected children, then waits for the delay, and then starts the stopped children in order.
-A child's `ActorCell` (system.py) holds its state and its mailbox across restarts.
+A child's `ActorCell` (system.py) holds its state and its mailbox across restarts. Each run of a child is an
+*incarnation*, and they are numbered from 1. To *escalate* is to give up, and to tell the supervisor's owner so.
 """
 
 from __future__ import annotations
@@ -69,7 +70,8 @@ class RestartLimits:
     delay_growth: float = 4.0
     delay_max_s: float = 5.0
     calm_s: float = 60.0
-    """Longer than `period_s`, so that a child that crashes just below the intensity gets the longest delay."""
+    """This is longer than `period_s`. Otherwise a child that crashes just too rarely for the supervisor to give up
+    could have its delay reset, and would never reach the longest one."""
 
 
 class RestartChildren(Struct, frozen=True):
@@ -138,14 +140,15 @@ class RestartPolicy:
         streak.in_a_row += 1
         streak.last_crash = now
         self._attempt.attempt_number = streak.in_a_row
-        # tenacity's own jitter would draw from the random numbers of the process.
+        # The jitter is added here, because tenacity's would not come from `rng`, and so could not be repeated by a
+        # seed.
         return self._backoff(self._attempt) * self._rng.uniform(0.5, 1.0)
 
 
 class GaveUp(QuorateError):  # noqa: N818
     """A supervisor has given up."""
 
-    exit_code = 70
+    exit_code = 70  # EX_SOFTWARE in sysexits.h
 
 
 class _SiblingCrashed(Exception):  # noqa: N818 - no error of the actor
@@ -186,7 +189,8 @@ class Supervisor:
         self._crashes: deque[tuple[ActorCell, BaseException]] = deque()
         """Crashes that have not been dealt with."""
         self._wanted: set[str] = set()
-        """Children that `start` was called for.  No others are started after a crash."""
+        """The children that `start` was called for. After a crash, `rest_for_one` must not start later ones too
+        early."""
         self._down: set[str] = set()
         """Children to start, for the first time or again."""
         self._not_before = 0.0
@@ -194,17 +198,19 @@ class Supervisor:
         self._crashed = asyncio.Event()
         """Wakes the task from its delay when another child crashes."""
         self._work: asyncio.Task[None] | None = None
-        """Starts children and deals with crashes, while there is anything to do."""
+        """The task that runs `_bring_up`, or None while there is nothing to do. There is never more than one."""
         self._starting: ActorCell | None = None
         """The child whose `on_start` is running."""
         self._stopping = False
+        """Whether the supervisor has been stopped or has given up. It then starts no child again."""
         self._why_stopped = f"supervisor {name} was stopped"
         system.add_supervisor(self)
 
     async def start(self, *, through: str = "") -> None:
         """Start all children, or those up to `through` and, in a second call, the rest.
 
-        If one cannot be started, all are stopped and its error is raised; after too many crashes GaveUp.
+        If a child fails at its first start, all are stopped and its error is raised. After too many crashes, or if the
+        supervisor has been stopped, this raises GaveUp.
         """
         while self._work is not None:
             # Children that have crashed since an earlier call are restarted before others are started.
@@ -220,7 +226,7 @@ class Supervisor:
         except BaseException:
             await self.stop()
             raise
-        # From here on there is no caller to raise to.
+        # From here on there is no caller to raise an error to, so `_work_done` reports it through `on_escalate`.
         self._work = None
         self._work_on_crashes()
 
@@ -247,7 +253,8 @@ class Supervisor:
         self._crashes.append((cell, error))
         self._crashed.set()
         if self._starting is not None and self._starting.name in self._policy.affected(cell.name):
-            # It may wait for the crashed one, which is restarted only after this start has ended.
+            # The starting child may be waiting for the crashed one, which the single task can restart only after this
+            # start has ended. So the start is broken off, instead of waiting for its timeout.
             self._starting.crash(_SiblingCrashed(f"{cell.label} crashed"))
         self._work_on_crashes()
 
@@ -257,10 +264,7 @@ class Supervisor:
             self._work.add_done_callback(self._work_done)
 
     def _work_done(self, task: asyncio.Task[None]) -> None:
-        """If the task has failed, the supervisor gives up.
-
-        Otherwise, it deals with any crash that has come meanwhile.
-        """
+        """Give up if the task has failed. Otherwise, deal with any crash that has come while the task was ending."""
         self._work = None
         if not task.cancelled() and (error := task.exception()):
             self._stopping = True
@@ -294,17 +298,18 @@ class Supervisor:
             log.info("the start of %s was interrupted: %s", cell.label, reason)
         except Exception as error:
             if cell.incarnation == 1 and not self._crashes:
-                # It failed by itself: no other child has crashed.
+                # No other child has crashed, so this one has failed by itself, and a restart would not help (rule 1).
                 raise
             self._crashes.append((cell, error))
         finally:
             self._starting = None
+        # Even a child that has failed to start leaves `_down`. `_take_down` cleans up after it, and adds it again.
         self._down.discard(name)
 
     async def _take_down(self, cell: ActorCell, error: BaseException) -> None:
         """Stop a crashed child and those that are restarted with it, and set the back-off."""
         if cell.state is not ActorState.CRASHED:
-            # It was stopped with another child since.
+            # It has already been stopped, as part of the restart for another child's crash.
             return
         decision = self._decide(cell, error)
         if isinstance(decision, Escalate):

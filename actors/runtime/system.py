@@ -1,13 +1,16 @@
 """The actor system keeps track of one server's actors, delivers their messages and gives them their turns.
 
-`System` delivers a message to a local mailbox, or passes it to the links. Each actor has a `ActorCell`, which survives
-restarts. Each run of the actor is an `Incarnation`, whose resources are released when it ends. The `TurnScheduler` runs
-the actors that have messages. Everything runs on one event loop, which must be running when you create the system.
+`System` delivers a message to a local mailbox, or passes it to the *links*, which are the connections to other servers
+and to clients. Each actor has an `ActorCell`, which survives restarts. Each run of the actor is an `Incarnation`, whose
+resources are released when it ends. The `TurnScheduler` runs the actors that have messages. Everything runs on one
+event loop, which must be running when you create the system.
 
 For example, gossip tells Raft something. `System.post` puts the encoded message into Raft's mailbox as a *frame*
 (frames.py), and queues Raft's cell in the scheduler. In its *turn*, the cell decodes each waiting frame, calls the
-handler, and finally calls `on_turn_end`. An *ask* is a message with a number, whose sender waits for the answer.
-Between servers, the answer carries that number negated.
+handler, and finally calls `on_turn_end`. An *ask* is a message with a number, whose sender waits for the answer. Over
+the links, the answer carries that number negated. A frame's *head* names the message's kind and its sender, and a
+*route* is a head that is already encoded. A sender with a `routing_id` is a client, one with an `address` is an actor
+of another server, and one with neither is part of this server.
 
 A message that cannot be delivered or handled is *buried*, which means that it is counted as a *dead letter* and logged.
 The system also kills actors for operators, tells watchers of an actor's death, and supplies the console's views.
@@ -88,7 +91,8 @@ class SystemLimits:
     turn_messages: int = 256
     """Messages that one actor handles in its turn."""
     scheduler_turns: int = 64
-    """Turns after which the event loop serves sockets and timers, even where the clock stands still."""
+    """After this many turns the event loop serves sockets and timers. The time below is not enough under a simulated
+    clock, which stands still during turns."""
     scheduler_run_s: float = 0.005
     """Time after which the event loop serves sockets and timers."""
     coroutines_per_actor: int = 1_024
@@ -103,9 +107,10 @@ class SystemLimits:
     open_asks: int = 20_000
     """Asks of this server waiting for an answer; the next one is refused."""
     dead_letters: int = 256
-    """Entries of undeliverable messages; all are counted."""
+    """How many different dead letters are listed. The total counts all of them."""
     kill_delay_s: float = 0.05
-    """From an operator's kill to the crash: the answer must have left before, even if the links are killed."""
+    """The time from an operator's request to the kill. The answer has to leave first, because the victim may be
+    `links`."""
     slow_handler_s: float = 0.1
     """A handler that takes longer is logged."""
     watch_period_s: float = 0.5
@@ -180,7 +185,7 @@ class Inbox:
         self.taken: deque[bytes] = deque()
         """Frames whose handler crashed.  They go before those in the mailbox."""
         self.retried: bytes | None = None
-        """The last frame whose handler crashed and that is handled once more."""
+        """The last frame that was given a second try. If the same object crashes its handler again, it is poison."""
 
     def __len__(self) -> int:
         return self.mailbox.depth + len(self.taken)
@@ -236,7 +241,7 @@ class Incarnation:
         return actor
 
     def end(self, reason: str, *, server_stops: bool = False) -> None:
-        """Cancel all timers and tasks, and answer all open asks with `reason`."""
+        """Cancel all timers and tasks, and answer every unanswered ask with an error that gives the reason."""
         if self.ended:
             return
         self.ended = True
@@ -284,7 +289,8 @@ class Incarnation:
         """Run a callback for another thread, and give those actors their turns that it has sent something."""
         if self.ended:
             return
-        # This promises that `run` follows, so the messages that the callback sends need not schedule a run themselves.
+        # This promises the scheduler that its `run` follows below, so the messages that the callback sends are handled
+        # at once, without another trip through the event loop.
         self.system.scheduler.is_awake = True
         try:
             callback(value)
@@ -305,15 +311,16 @@ class Incarnation:
     def note_ask(self, sender: Sender) -> None:
         """Remember an ask until it is answered."""
         if len(self._unanswered) >= self.system.limits.unanswered_asks:
-            # The oldest one has timed out long ago.
+            # The oldest ask has timed out long ago. If it is answered after all, `reply` still sends the answer.
             del self._unanswered[next(iter(self._unanswered))]
         self._unanswered[sender] = None
 
     def reply(self, sender: Sender, msg: object) -> None:
-        """Answer an ask; nothing when `sender` did not ask."""
+        """Answer an ask. An actor that has only told gets nothing, but a client always gets the answer."""
         if sender.ask or sender.routing_id is not None:
             self.system.answer(sender, msg, actor=self.name)
-        # Last: an answer that cannot be sent is a crash, and `end` tells the sender of it.
+        # The ask is forgotten last. If the answer cannot be encoded, the actor crashes, and `end` must still find the
+        # ask in order to tell its sender.
         self._unanswered.pop(sender, None)
 
     def pass_on(self, actor: str, msg: object, sender: Sender) -> None:
@@ -418,7 +425,7 @@ class ActorCell:
             await asyncio.wait({starting}, timeout=timeout_s)
             if not starting.done():
                 raise TimeoutError(f"{life.label} did not start within {timeout_s:g} s")
-            if not starting.cancelled():
+            if not starting.cancelled():  # A crash cancels the task, and the check below raises that crash's error.
                 starting.result()
         except BaseException as error:
             self.crash(error)
@@ -431,10 +438,11 @@ class ActorCell:
             self._system.scheduler.add(self)
 
     async def stop(self, timeout_s: float, *, server_stops: bool = False) -> None:
-        """Stop the present incarnation, or clean up after its crash.  `timeout_s` limits each step.
+        """Stop the present incarnation, or clean up after its crash.
 
-        `server_stops` is what unanswered senders are told as the reason.  Cancelling the caller does not interrupt the
-        stop: `on_stop` runs once per incarnation.
+        `timeout_s` limits `on_stop`, and then again the wait for the cancelled tasks. With `server_stops`, unanswered
+        senders are told that the server is stopping, and not that the actor died. The work runs in a task of its own,
+        so `on_stop` runs exactly once for each incarnation, even if the caller is cancelled or calls again.
         """
         if self.is_running:
             self._move(ActorEvent.STOP)
@@ -448,7 +456,7 @@ class ActorCell:
     async def _end(self, life: Incarnation, timeout_s: float, *, server_stops: bool) -> None:
         if life.actor is not None:
             await self._run_on_stop(life, life.actor, timeout_s)
-        # After a crash, `crash` has already done this.
+        # After a crash, `crash` has already ended the incarnation and told the watchers.
         if self.state is ActorState.STOPPING:
             life.end("it was stopped", server_stops=server_stops)
             self._tell_watchers(life, "it was stopped")
@@ -476,7 +484,8 @@ class ActorCell:
             return
         running = self.is_running
         self._move(ActorEvent.CRASH)
-        # The frames of a traceback would keep the actor's state in memory while the next incarnation loads it again.
+        # The frames of a traceback would keep the actor's state in memory while the next incarnation loads it again. A
+        # real crash keeps its traceback all the same, because the supervisor logs it.
         self.error = error.with_traceback(None) if isinstance(error, StartAnew) else error
         life.end(describe_error(error))
         self._tell_watchers(life, describe_error(error))
@@ -522,6 +531,7 @@ class ActorCell:
         mailbox, taken = self._mailbox, self._taken
         handled = 0
         while mailbox.depth or taken:
+            # At the limit of coroutines the mail stays where it is, and `_coroutine_done` queues the actor again.
             if handled == max_messages or not self.is_running or life.coroutines >= self._coroutines_max:
                 break
             now = self._handle(life, taken.popleft() if taken else mailbox.take(), now)
@@ -553,7 +563,7 @@ class ActorCell:
         except (WireError, *UNDECODABLE) as error:
             self._system.bury(*origin_of(frame), "it does not decode", to=self.name, detail=str(error))
             return began
-        if kind == TIMER_DUE:
+        if kind == TIMER_DUE:  # The mailbox holds only a timer's number, and the timer has the real message.
             timer = life.timers.get(msg.timer)
             if timer is None:
                 return began  # cancelled meanwhile
@@ -561,12 +571,13 @@ class ActorCell:
         handler = life.handlers.get(type(msg))
         if ask:
             sender = replace(sender, ask=ask)
-            # First, since the handler may answer by itself, or crash.
+            # The ask is noted before the handler runs, because the handler may answer it by itself, or crash.
             life.note_ask(sender)
         if handler is None:
             self._refuse_unhandled(life, kind, sender)
             return began
         watch = self._watch
+        # The watch's thread reads this, in order to name a handler that blocks the event loop.
         watch.current = running = (life.label, kind, began)
         try:
             result = handler(msg, sender)
@@ -604,7 +615,7 @@ class ActorCell:
         """Answer with the result of a coroutine handler, and resume mail that waited for the limit of coroutines."""
         life.coroutines -= 1
         if life.ended:
-            # An ask has been answered by `Incarnation.end`.
+            # `Incarnation.end` has answered an ask with an error. Nobody would notice a lost tell, so it is buried.
             cut_short = task.cancelled() or task.exception() is not None
             if cut_short and not delivery.sender.ask:
                 self._bury(delivery, "the actor ended while it handled this")
@@ -622,7 +633,7 @@ class ActorCell:
         """Crash because a handler has raised, and decide whether its message is tried again or buried."""
         kind = delivery.kind
         if isinstance(error, StartAnew) and delivery.sender.ask:
-            pass  # The handler has asked for the restart, so there is nothing wrong with the message.
+            pass  # The handler has asked for the restart, and the sender will be told. So nothing is buried or retried.
         elif delivery.frame is self.inbox.retried:
             log.error(
                 "%s: %s crashed its handler twice, so it is treated as poison and dead-lettered", self.label, kind
@@ -646,9 +657,10 @@ class ActorCell:
 class TurnScheduler:
     """Gives the actors with mail their turns, round-robin.
 
-    A message costs no task and no trip through epoll: one callback of the event loop serves the queue until it is empty
-    or the time is used up.  A callback that brings mail from outside sets `is_awake` before, and calls `run` at its
-    end, which serves the queue at once.
+    A message costs no task and no trip through epoll, because one callback of the event loop serves the queue until it
+    is empty or the time is used up. Usually `add` schedules that callback. But code that the event loop has called
+    itself, for a socket, a timer or a thread, can save even that. It sets `is_awake`, posts its messages, and then
+    calls `run`.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, clock: Callable[[], float], limits: SystemLimits) -> None:
@@ -684,12 +696,14 @@ class TurnScheduler:
         try:
             while queue and turns < limits.scheduler_turns and now - began < limits.scheduler_run_s:
                 cell = queue.popleft()
-                # Before its turn, in which it may send to itself.
+                # The flag is cleared before the turn, so that a message which the actor sends to itself queues it
+                # again.
                 cell.queued = False
                 turns += 1
                 now = cell.take_turn(limits.turn_messages, now)
         finally:
-            # One run at a time is due: if each callback from outside left one more, sockets would wait ever longer.
+            # A socket or a timer may have called `run` while another run was already scheduled, which is cancelled
+            # here. If each such call left one more run behind, sockets would wait ever longer.
             if self._next_run is not None:
                 self._next_run.cancel()
             if queue and not self._closed:
@@ -701,7 +715,8 @@ class TurnScheduler:
 class DeadLetter(NamedTuple):
     """The key under which undeliverable messages are counted together.
 
-    `reason` is one of a few texts.  What differs from message to message, an exception's text, is the entry's detail.
+    `reason` is one of a few fixed texts. Whatever differs from message to message, such as an exception's text, goes
+    into the entry's `detail` instead.
     """
 
     kind: str
@@ -720,8 +735,8 @@ class _DeadLetterEntry(Struct):
 class DeadLetters:
     """The latest undeliverable messages, at most `limit` different ones, for people to look at.
 
-    Equal ones share an entry with a count.  A list of the last messages would hold nothing but probes to a server that
-    is down.  Times are seconds since the epoch.
+    Equal messages share an entry with a count, because a plain list of the last messages would soon hold nothing but
+    probes to a server that is down. Times are seconds since the epoch.
     """
 
     def __init__(self, limit: int) -> None:
@@ -767,7 +782,7 @@ class OperatorKill(Exception):  # noqa: N818 - no error
 
 
 class InjectedFault(Exception):  # noqa: N818 - made on purpose
-    """The fault hook has crashed the incarnation."""
+    """A test has crashed the incarnation on purpose, through `System.crash`. Unlike a kill, this counts as a crash."""
 
 
 class RemoteSender(Protocol):
@@ -865,7 +880,7 @@ class System:
         return Ref(self, actor, None if address in (None, "", self._address()) else address, owner)
 
     def route(self, kind: str, actor: str) -> MessageRoute:
-        """How messages of this kind come to actors of this server from another one."""
+        """The route of messages of this kind that `actor` sends to other actors of this server."""
         head = FrameHead(kind, self._server_id(), actor=actor)
         return self._routes.get(head) or self._make_route(head)
 
@@ -914,9 +929,10 @@ class System:
         return False
 
     def answer(self, sender: Sender, msg: object, *, actor: str) -> None:
-        """Answer an ask for `actor`.  Raises TypeError when `msg` is no registered message."""
+        """Send the answer that `actor` gives to an ask. Raises TypeError when `msg` is no registered message."""
         kind = kind_of(msg)
         if not sender.address and sender.routing_id is None:
+            # The sender is part of this server, so its future gets the object itself, without a mailbox or an encoding.
             answered = self.asks.answer(sender.ask, msg)
         elif self._links is None:
             answered = False
@@ -928,7 +944,8 @@ class System:
             letter = OutgoingMessage(sender.actor, kind, encode_body(msg), actor, -sender.ask)
             answered = self._links.send(sender.address, letter, urgent=is_urgent(kind))
         if not answered:
-            # Clients go when they like, also those of this server's HTTP: one that watches always has a question open.
+            # Only a lost answer to another server is worth a warning. Clients go away when they like, also those of
+            # this server's HTTP port, and a client that watches always leaves a request open.
             level = logging.WARNING if sender.address else logging.DEBUG
             to = _label(sender.actor, sender.server)
             self._note_dead(DeadLetter(kind, to, actor, "nobody waits for this answer"), level)
@@ -954,7 +971,7 @@ class System:
         ask = header.ask
         if routing_id is not None:
             head = FrameHead(header.kind, routing_id=routing_id)
-            ask = ask if ask > 0 else 0  # a client is asked nothing
+            ask = ask if ask > 0 else 0  # Clients are never asked, so a client must not be able to answer an ask.
         else:
             head = FrameHead(header.kind, origin.sender, origin.address, header.actor)
             if not origin.sender or not origin.address:
@@ -1050,7 +1067,8 @@ class System:
 
     def _note_dead(self, letter: DeadLetter, level: int, detail: str = "") -> None:
         count = self._dead_letters.add(letter, detail, self._wall_clock())
-        # Logged are the first, the second, the fourth, ...: a steady stream must not fill the log.
+        # This is true for powers of two, so only the 1st, 2nd, 4th and so on are logged, and a stream cannot fill the
+        # log.
         if count & (count - 1) == 0:
             why = f"{letter.reason}: {detail}" if detail else letter.reason
             log.log(level, "dead letter: %s from %s to %s: %s (%d)", letter.kind, letter.sender, letter.to, why, count)

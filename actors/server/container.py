@@ -1,4 +1,10 @@
-"""Warns of what would make a container kill its server: a shell that drops SIGTERM, and memory near the limit."""
+"""Warns of two things that would make a container kill its server.
+
+- If process 1 is a shell that does not pass SIGTERM on, stopping the container ends in SIGKILL.
+- If the memory reaches its limit, the kernel kills the process. Without a container, the limit is the machine's memory.
+
+`ContainerWatch` looks at both every few seconds. It also keeps the latest figures of the memory, for `status`.
+"""
 
 from __future__ import annotations
 
@@ -13,11 +19,12 @@ from transport.telemetry.logs import logger
 _LOOK_S: Final = 2.0
 _NEAR_SHARE: Final = 0.8
 _CLEAR_SHARE: Final = 0.75
-"""The warning ends lower than it begins, so that memory which hovers there does not fill the log."""
+"""The warning begins at `_NEAR_SHARE` but ends only here, so that a use which hovers there does not fill the log."""
 _GRAVE_SHARE: Final = 0.95
 """The log warns once more here, since its first line may be weeks old."""
 _OWN_SHARE: Final = 0.25
-"""Other programs of a machine count only once this server has such a share of it. On a laptop they are no danger."""
+"""On a machine without a limit, the memory of other programs counts only once this server takes this share of the
+machine. Otherwise a small server on a busy laptop would warn all the time."""
 
 _log = logger("quorate.node")
 
@@ -27,8 +34,9 @@ class ContainerWatch:
 
     def __init__(self, read_shell: Callable[[], str] = shell_that_drops_sigterm) -> None:
         self.meter = MemoryMeter()
+        """The Raft actor measures with this meter too, so that its guard and these warnings judge the same figures."""
         self.memory: MemoryUse | None = None
-        """At the latest look; None without a limit."""
+        """The limit with the highest share in use at the latest look, and that use. It is None if no limit is known."""
         self.others_bytes = 0
         """The part of that use which is not this process's."""
         self._read_shell = read_shell
@@ -37,6 +45,7 @@ class ContainerWatch:
         """The two warnings; "" for a danger that does not exist at present."""
         self._has_logged_shell = False
         self._logged_share = 0.0
+        """The share of the limit at which the present warning was last logged, or 0."""
         self._timer: asyncio.TimerHandle | None = None
 
     def start(self) -> None:
@@ -54,8 +63,13 @@ class ContainerWatch:
         return [line for line in (self._of_shell, self._of_memory) if line]
 
     def look(self) -> None:
-        """Read both anew: a script may set its trap, or call exec, after it has started the server."""
+        """Check the shell and the memory.
+
+        The shell is checked each time, because a script may install its handler for SIGTERM, or call exec, only after
+        it has started the server.
+        """
         self._note_shell(self._read_shell())
+        # If the Raft actor has measured since the last look, that reading is used instead of a new one.
         self._reading = self.meter.newer_than(self._reading)
         self.memory = self._reading.fullest
         self.others_bytes = max(0, self.memory.used - self._reading.own) if self.memory else 0
@@ -90,6 +104,7 @@ class ContainerWatch:
             f"memory is near the limit of this {whose}, at {use.used >> 20} of {use.limit >> 20} MiB. Replicas hold "
             "the same data, so they may all be killed at the same time. Raise the limit, or delete data"
         )
+        # While the warning lasts, it is logged once for each of the two thresholds that the use reaches.
         if any(self._logged_share < step <= use.share for step in (_NEAR_SHARE, _GRAVE_SHARE)):
             self._logged_share = use.share
             _log.warning("%s", self._of_memory)

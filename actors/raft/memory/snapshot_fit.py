@@ -1,8 +1,12 @@
 """Ends the load of a snapshot that does not fit under the memory limit, before the kernel ends the process.
 
-The size on disk proves nothing: older formats are not compressed, and a load packs hot pairs and drops the values that
-they have replaced. So a large size only causes a warning. The server refuses a snapshot when the load has taken nearly
-all memory, and the rest would take more than is left. Free swap counts as left, because it may prevent the kill.
+The size on disk does not tell whether a snapshot fits. Parts of it may be uncompressed, or may hold both the old
+and the new value of a key, and such data shrinks as it is loaded. So a large size only causes a warning, and
+`while_they_fit` measures the memory during the load. The server refuses a snapshot when the load has taken nearly all
+memory, and the rest would take more than is left. Free swap counts as left, because it may prevent the kill.
+
+The warning and the refusal both suggest a limit. It allows for `PEAK_FACTOR` times the data, because snapshots and
+backups need that much later.
 """
 
 from collections.abc import Iterable, Iterator
@@ -16,9 +20,10 @@ from transport.telemetry.logs import logger
 from transport.util.text import amount
 
 NEAR_BYTES: Final = 8 << 20
-"""The kernel's own memory counts towards a limit too, so the kill comes a little before the measured use reaches it."""
+"""With less free memory than this, the limit counts as reached. The kernel's own memory counts towards a limit too, so
+the kill comes a little before the measured use reaches the limit."""
 _MEMORY_PER_BYTE_MAX: Final = 32
-"""No part of a snapshot grows by more as it is loaded. A server with much room therefore measures seldom."""
+"""A byte of a snapshot takes at most this many bytes of memory once it is loaded."""
 _LIMIT_STEP_BYTES: Final = 32 << 20
 
 _log = logger("quorate.raft")
@@ -31,11 +36,12 @@ class SnapshotTooLargeError(QuorateError):
 
 
 def while_they_fit(chunks: Iterable[bytes], size: int) -> Iterator[bytes]:
-    """The chunks of a snapshot of this size, for the thread that loads them. Raises SnapshotTooLargeError."""
+    """Pass on the chunks of a snapshot of `size` bytes to the thread that loads them. Raises SnapshotTooLargeError."""
     before, own_before = memory_use(), anonymous_bytes()
-    if before is None:
+    if before is None:  # No limit is known, because this is not Linux.
         yield from chunks
         return
+    # A snapshot below `SMALL_SHARE` of the limit gets no warning, because other programs are then to blame.
     if size > max(before.limit - before.used, SMALL_SHARE * before.limit):
         _log.warning(
             "the snapshot of %s may not fit under the memory limit of %s: a snapshot of this size usually needs %d MiB",
@@ -46,6 +52,7 @@ def while_they_fit(chunks: Iterable[bytes], size: int) -> Iterator[bytes]:
     loaded = measure_at = 0
     for chunk in chunks:
         if loaded > measure_at and (use := memory_use()):
+            # Measuring reads several files, so the next measurement waits until the free memory could be used up.
             measure_at = loaded + (use.limit - use.used - NEAR_BYTES) // _MEMORY_PER_BYTE_MAX
             _check(use, anonymous_bytes() - own_before, loaded, size)
         yield chunk
@@ -55,13 +62,18 @@ def while_they_fit(chunks: Iterable[bytes], size: int) -> Iterator[bytes]:
 def _check(use: MemoryUse, taken: int, loaded: int, size: int) -> None:
     """Raise SnapshotTooLargeError if the rest of the snapshot cannot fit.
 
-    `loaded` of its `size` bytes have been read, and have `taken` so much memory. `whole` extrapolates that to the end.
+    `loaded` of its `size` bytes have been read, and this process has grown by `taken` bytes meanwhile.
     """
-    left, whole = use.limit - use.used, taken * size // loaded
-    # If other programs have taken the memory, refusing a small store would save nothing.
-    if left >= NEAR_BYTES or whole < SMALL_SHARE * use.limit or whole - taken <= left + free_swap_bytes():
+    left = use.limit - use.used
+    whole = taken * size // loaded  # The memory of the whole snapshot, if the rest is like the loaded part.
+    if left >= NEAR_BYTES:
         return
-    # The rest may compress less than the part that is loaded.
+    if whole < SMALL_SHARE * use.limit:
+        return  # Other programs have taken the memory, so refusing this small store would save nothing.
+    if whole - taken <= left + free_swap_bytes():
+        return
+    # The suggested limit covers what was in use before the load, and the data at its peak. The rest of the snapshot may
+    # compress less than the loaded part, so it is assumed to take at least its size on disk.
     needed = _limit_for(use.used - taken + max(PEAK_FACTOR * whole, taken + size - loaded))
     what = "the machine's memory" if use.is_machine else "the memory limit"
     raise SnapshotTooLargeError(
@@ -72,7 +84,10 @@ def _check(use: MemoryUse, taken: int, loaded: int, size: int) -> None:
 
 
 def _limit_for(held: float) -> int:
-    """The lowest round limit that has room for so many bytes beside the reserve, hot pairs, the history and the log."""
+    """The lowest round limit with room for `held` bytes beside the reserve for requests and the working memory.
+
+    The working memory is the cache, the history and the log. It grows with the limit, so each limit is tried in turn.
+    """
     limit = _LIMIT_STEP_BYTES
     while True:
         if held + sum(WorkingMemory.under(limit)) <= usable_bytes(limit):

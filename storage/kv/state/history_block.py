@@ -1,10 +1,17 @@
-"""Consecutive changes of the store, in columns. The history (history.py) is a row of such blocks.
+"""Consecutive changes of the store, kept in four columns. The history (history.py) is a list of such blocks.
 
-An object for each change would cost a fifth of a put. The columns of a full block are tuples of bytes, which the
-garbage collector does not visit, and which a snapshot can write while the history goes on.
+A change has a revision, a key, and the key's *records* (its value with its revisions) before and after. The record
+before is None if the change created the key, and the record after is None if it removed the key. Making an object for
+each change would cost a fifth of a put, so each of the four has a column. A *place* is a position in the columns, and a
+*span* is a range of keys without its end.
 
-A *place* is a position in the columns. The last block of a history is *open*: its columns are lists that still grow. So
-what a block has worked out for a search also notes how many changes it covers.
+A block goes through these stages:
+
+1. The last block of a history is *open*: its columns are lists that still grow. So what a block has cached for its
+   searches also notes how many changes it covers.
+2. A *full* block never gains a change. Its keys and records are in tuples, which the garbage collector does not visit,
+   and which a snapshot can write while the history goes on.
+3. To save memory, the history may have a full block `shed` its column `after`, and `pack` its column `before`.
 """
 
 from __future__ import annotations
@@ -26,9 +33,10 @@ from storage.kv.messages.keys import Span, is_one_key
 from storage.kv.state import pages
 
 ELSEWHERE: Final = b"?"
-"""Stands for a record after a change that the block has shed. That record is the one before the key's next change, or
-is in the store."""
+"""What `shed` leaves in place of a record after a change. The history can still find that record, because it is also
+the record before the key's next change, or else the key's present record in the store."""
 _RUN_RECORDS: Final = 32
+"""How many records are compressed together. A read of one record has to unpack its whole run."""
 
 
 class KeyChange(Struct, array_like=True, frozen=True, gc=False):
@@ -41,7 +49,10 @@ class KeyChange(Struct, array_like=True, frozen=True, gc=False):
 
 
 class PackedRecords(Sequence[bytes | None]):
-    """A column of records, compressed in short runs. A run with a large value stays as it is, as in the store."""
+    """A column of records, compressed in short runs.
+
+    A run with a large value stays an uncompressed tuple, because the store does not compress such a value either.
+    """
 
     def __init__(self, records: Sequence[bytes | None]) -> None:
         runs = (tuple(records[at : at + _RUN_RECORDS]) for at in range(0, len(records), _RUN_RECORDS))
@@ -78,16 +89,20 @@ def _unpacked(frame: bytes) -> tuple[bytes | None, ...]:
 
 @define(eq=False)
 class HistoryBlock:
-    """Changes in whole revisions. Its indexes are made by the first question that needs them, and cost puts nothing."""
+    """The changes of some revisions. A revision is never divided between two blocks.
+
+    The private fields are caches. The first search that needs one fills it, so they cost a put nothing.
+    """
 
     revisions: Sequence[int]
     keys: Sequence[bytes]
     before: Sequence[bytes | None]
     after: Sequence[bytes | None]
     size: int = 0
-    """About how many bytes it keeps in memory. A record after a change is in the store, or before a later change."""
+    """About how many bytes the block keeps in memory. The records in `after` do not count, because each is also in the
+    store, or in `before` of a later change."""
     time_ms: int = 0
-    """The log's time at its end."""
+    """The log's time when the block became full."""
     grown: int = 0
     """By how many bytes all changes up to its end have grown the store. It tells how large the store was then."""
     _first_places: dict[bytes, int] = field(factory=dict, init=False)
@@ -106,12 +121,15 @@ class HistoryBlock:
         return KeyChange(self.revisions[place], self.keys[place], self.before[place], self.after[place])
 
     def shed(self) -> None:
-        """Let go of the records after the changes."""
-        is_plain = all(self.after)
-        self.after = (ELSEWHERE,) * len(self.keys) if is_plain else tuple(record and ELSEWHERE for record in self.after)
+        """Replace each record in `after` by ELSEWHERE. A removal keeps its None, so that it can still be recognized."""
+        has_no_removal = all(self.after)
+        if has_no_removal:
+            self.after = (ELSEWHERE,) * len(self.keys)
+        else:
+            self.after = tuple(record and ELSEWHERE for record in self.after)
 
     def pack(self) -> None:
-        """Compress the records before the changes. They were compressed in the store, too."""
+        """Compress `before`. The store had those records compressed, so a delete could otherwise need more memory."""
         self.before = PackedRecords(self.before)
 
     def places(self, span: Span, first: int) -> Iterable[int]:
@@ -119,7 +137,8 @@ class HistoryBlock:
         start, end = span
         if is_one_key(span):
             return self._places_of(start, first)
-        # A full block never changes, so its bounds can be kept, and can spare a search of the whole block.
+        # Before a search of a whole block, see whether the span lies beyond all its keys. Only a full block, whose keys
+        # are a tuple, can cache its bounds for that.
         if not first and self.keys and isinstance(self.keys, tuple):
             lowest, highest = self._bounds = self._bounds or (min(self.keys), max(self.keys))
             if highest < start or end <= lowest:
@@ -135,13 +154,14 @@ class HistoryBlock:
         place = self._first_places.get(key)
         if place is None or place >= first:
             return place
-        # The key's first change comes too early, and the index has no later ones.
+        # The key's first change lies before `first`. Later changes are not cached, so search the column for one.
         with suppress(ValueError):
             return self.keys.index(key, first)
         return None
 
     def next_place(self, place: int) -> int | None:
         """The place of the next change of the same key, in a full block."""
+        # 0 can stand for "none", because place 0 never follows another place.
         if self._next_places is None:
             self._next_places, last = array("I", [0]) * len(self.keys), dict[bytes, int]()
             for at, key in enumerate(self.keys):
@@ -152,6 +172,7 @@ class HistoryBlock:
 
     def growth(self, span: Span, first: int) -> int:
         """How many keys of a span were created from `first` on, less those that were removed."""
+        # None in `before` marks a creation, and None in `after` a removal.
         (start, end), keys = span, self.keys[first:]
         created, removed = (
             len([key for key in compress(keys, map(not_, records[first:])) if start <= key < end])
@@ -166,7 +187,7 @@ class HistoryBlock:
         return [*compress(zip(self.keys, self.revisions, strict=True), map(not_, self.after))]
 
     def removed(self, span: Span, *, reverse: bool) -> Iterator[bytes]:
-        """The keys of a span that were removed, in order."""
+        """The keys of a span that the block's changes have removed, in key order. A key comes once for each removal."""
         if self._sorted < len(self.keys):
             self._removed, self._sorted = tuple(sorted(compress(self.keys, map(not_, self.after)))), len(self.keys)
         places = range(bisect_left(self._removed, span[0]), bisect_left(self._removed, span[1]))

@@ -1,17 +1,21 @@
 """Where the entries of ready indexes are kept, so that a hundred thousand small indexes cost little.
 
+An index is *ready* once its build has ended. Its *entries* are a sorted map with a key for each indexed value of each
+row. The value at such a key is a *stub*: a record without a value, which only tells the row's deadline.
+
 A sorted map is several objects. With a map for every index, the garbage collector would visit millions of objects in
 one pause, and a snapshot would have to copy every map in one turn. So only large and recently used indexes are *open*
 maps. Every other index is *closed*: it is the bytes that a snapshot has for it, stored as one value of a shared map.
 
 Which indexes are open differs between servers. No result depends on it.
 
-An index is named by the key of its definition, and is in one of three states:
+An index is named by the store's key that holds its definition. `_closed` has that name in each of three states:
 
-- Closed: its bytes are in `_closed`, and a read has to open it first.
-- Open and unchanged: it is in `_recent` too, and is simply forgotten when it drops out of that.
-- Changed: it is in `_changed`, and its value in `_closed` is empty. When it drops out of `_recent`, it is written back
-  to `_closed`, unless it is too large.
+- Closed: the index's bytes are its value in `_closed`, and a read has to open it first.
+- Open and unchanged: its bytes are still in `_closed`, and its map is in `_recent`. When the map drops out of
+  `_recent`, it is simply forgotten.
+- Open and changed: its value in `_closed` is empty, and its map is in `_changed`. When the map drops out of `_recent`,
+  it is written back to `_closed`. A large index stays in `_changed` instead, for as long as it exists.
 """
 
 from __future__ import annotations
@@ -38,18 +42,20 @@ LASTING: Final = b"\0"
 """The stub of a row that has no deadline."""
 
 _UNPACKED_ENTRIES_MAX: Final = 64
-"""So few entries get no page of their own. The shared map compresses them together with their neighbours."""
+"""An index with at most so many entries is closed without being compressed, unless it has compressed pages already. The
+shared map compresses it together with its neighbours."""
 _ENTRY_BYTES: Final = 8
-"""What an entry counts beside its text, as a record's head does."""
+"""What an entry counts towards the quota beside its key. It is the size of the shortest head of a record."""
 _TIMED_STUB_BYTES: Final = len(with_deadline(first_head(0), 1))
 _HEAD: Final = Struct(">QI")
 """A closed index begins with its `charged_bytes`, and a CRC-32 of the rest."""
 
 
 class Entries(RecordMap):
-    """Each entry with its row's name, and a stub of the row's record that has only its deadline."""
+    """The entries of one index. A key is a row's indexed values as text and then the row's name, and has a stub."""
 
-    # A lookup looks at every key of a block. In a large index, each is a miss of the processor's cache.
+    # Blocks are an eighth of the usual size, because the first read of a range sorts all uncompressed keys of its
+    # block. In a large index, each of those keys is a miss of the processor's cache.
     BLOCKS_SMALLER_BY = 8
     # Entries are read as ranges, so small pages would not make a read quicker.
     PAGE_PAIRS = maxsize
@@ -59,18 +65,22 @@ class Entries(RecordMap):
     @property
     def charged_bytes(self) -> int:
         """What the entries count towards the quota."""
-        # Every entry counts _ENTRY_BYTES in place of its stub, whatever the real size of that is.
+        # `_size` is the bytes of all keys and stubs, and `timed_count` the number of stubs with a deadline. Every entry
+        # counts _ENTRY_BYTES in place of its stub, whatever the stub's real size.
         stub_bytes = len(LASTING) * (self._count - self.timed_count) + _TIMED_STUB_BYTES * self.timed_count
         return self._size - stub_bytes + _ENTRY_BYTES * self._count
 
 
 def stub_of(record: bytes) -> bytes:
-    """What an index keeps of a row's record."""
+    """What an index keeps of a row's record: an empty record with the row's deadline, or LASTING if it has none."""
     return with_deadline(first_head(0), deadline_of(record)) if record[0] == IS_TIMED else LASTING
 
 
 class FrozenMaps:
-    """The ready indexes as of one moment. Each method goes through them in the order of their keys."""
+    """The ready indexes as of one moment, for a snapshot. Each method goes through them in the order of their keys.
+
+    It holds copies of `IndexMaps._closed` and `_changed`. An empty value in the first means "look in the second".
+    """
 
     def __init__(self, closed: SortedMap, changed: dict[bytes, Entries], key_bytes: int) -> None:
         self._closed, self._changed = closed, changed
@@ -171,6 +181,7 @@ class IndexMaps:
         if len(self._recent) > OPEN_MAX:
             oldest, entries = self._recent.popitem(last=False)
             if oldest in self._changed and len(entries) <= CLOSED_ENTRIES_MAX:
+                # `pack` moves all entries into compressed pages, which are then saved as they are.
                 if len(entries) > _UNPACKED_ENTRIES_MAX or entries.has_pages():
                     entries.pack()
                 self._closed.put(oldest, _closed(entries.charged_bytes, map_pieces(entries)))
@@ -178,6 +189,7 @@ class IndexMaps:
 
 
 def _closed(charged_bytes: int, pieces: Iterable[bytes]) -> bytes:
+    """The value of a closed index, made of the pieces that a snapshot has for its map."""
     saved = b"".join(pieces)
     return _HEAD.pack(charged_bytes, crc32(saved)) + saved
 
@@ -195,5 +207,5 @@ def _opened(data: bytes) -> Entries:
 
 
 def _encoded_bytes(key: bytes) -> int:
-    """The size of a key in MessagePack."""
+    """The size of a key in MessagePack, which puts a type byte and a length of one or two bytes before it."""
     return len(key) + (2 if len(key) < 256 else 3)

@@ -1,9 +1,16 @@
-"""The rules for jobs with a key (storage/kv/messages/job_keys.py), as their items move between states (claims.py).
+"""The rules for jobs with a key, which apply as their items move between the states of a queue (claims.py).
 
-1. A key has one waiting job. An append replaces that job (storage/kv/tables/keyed_commits.py), and a job that returns
-   from its claim gives way to it.
-2. A key has one claim. If a consumer gets to a ready job whose key is claimed, the job is *blocked*: it becomes a
-   delayed item with the token `blocked`, and returns to its place when the claim ends.
+A program gives a job a *key* so that jobs with the same key neither pile up nor run together. "Key" has that meaning
+here, whereas an *item* is the key in the store that holds a job. An item's name has a *tag* with the digest of the
+job's key. A job is *waiting* while it is ready or delayed, and *claimed* while a consumer runs it. A claimed job
+*returns* to the queue if it is to be retried, is given back, or its claim runs out.
+
+Each key has a *locator* in the store, which names the items of its waiting job and of its claimed job.
+
+1. A key has at most one waiting job. An append replaces that job (storage/kv/tables/keyed_commits.py). If a claimed job
+   would return while another is waiting, the claimed job is dropped.
+2. A key has at most one claim. If a consumer gets to a ready job whose key is claimed, the job is *blocked*: it becomes
+   a delayed item under `delayed/blocked/`, and goes back to its place in the queue when the claim ends.
 
 From level 9 on, the locator has notes for two more rules:
 
@@ -12,12 +19,17 @@ From level 9 on, the locator has notes for two more rules:
    fail for ever without being dead-lettered. Failures before a `Retry` are not inherited, because that poll has worked.
 
 The store keeps these rules, so they hold for consumers of every release. An operator can delete any item by hand.
-Therefore a job in a locator counts only if its item exists, and a blocked job also returns by itself after a while.
+Therefore a job in a locator counts only if its item exists, and a blocked job also becomes ready after a while.
 
-The *locator* is a key in the store that names the items of the waiting job and of the claimed job. Its *notes* are a
-`KeyNotes`: the failures so far, when the pause before the next retry ends, whether the last claim ran out, whether the
-claimed job is cancelled, and since which revision the waiting job has been due. "Key" means the job's key here, and an
-*item* is given by its key in the store.
+The notes are a `KeyNotes`:
+
+    failures       how many attempts have failed so far
+    retry_at_ms    when the pause before the next retry ends
+    is_lost        whether the last claim ran out, which `failures` does not count yet
+    is_cancelled   whether the claimed job must not return
+    due_since      the revision since which the waiting job has been due, if it has left its place; or else 0
+
+`keys` is the store's `Keyspace`, and a `queue` is the prefix of its ready items.
 """
 
 from __future__ import annotations
@@ -36,7 +48,7 @@ if TYPE_CHECKING:
 BLOCKED_MS: Final = 60_000
 """A blocked job returns to its queue after this long, even if the end of the claim has not released it."""
 TAG_BYTE: Final = ord("=")
-"""Every tag has this byte. Looking for one byte costs the jobs without a key next to nothing."""
+"""Every tag has this byte. Callers look for it in an item first, which rules out most jobs without a key at once."""
 
 
 def blocked_prefix(queue: str) -> str:
@@ -51,7 +63,10 @@ def read_locator(keys: Keyspace, queue: str, key: bytes) -> Locator:
 
 
 class JobsOfKey:
-    """The locator of one key. It is read once, so an instance serves only one change, and each change is saved."""
+    """The locator of one key, with "" for a job that it lacks.
+
+    It is read once, and saving it does not update `_waiting` and `_claimed`. So make a new object for each change.
+    """
 
     def __init__(self, keys: Keyspace, queue: str, tag: str) -> None:
         self._keys, self._queue, self._key = keys, queue, key_bytes(locator_key(queue, tag))
@@ -64,22 +79,23 @@ class JobsOfKey:
         return cls(keys, queue, tag) if tag else None
 
     def put_waiting(self, revision: int, item: bytes, value: bytes, deadline: int | None) -> None:
-        """Store a ready or delayed item, unless another job is waiting."""
+        """Store a ready or delayed item as the waiting job, or drop it if another job is waiting (rule 1)."""
         if not self._exists(self._waiting):
             self._keys.put(revision, item, value, deadline=deadline)
             self._save(revision, key_text(item), self._claimed)
 
     def inherited(self) -> tuple[int, bool]:
-        """The failures with which the next job begins, and whether it counts as lost.
+        """The failures with which the next job begins, and whether it counts as lost (rule 4).
 
-        A job that begins during the pause before a retry repeats the last attempt. Otherwise frequent appends would use
-        up all attempts in an outage of a few seconds.
+        A job that begins during the pause before a retry repeats the last attempt. For example, after two failures it
+        begins with one, so its own failure is the second again. Otherwise frequent appends would use up all attempts in
+        an outage of a few seconds.
         """
         notes = self._notes
         if self._exists(self._claimed):  # That job may still succeed.
             return 0, False
         is_early = self._keys.wall_ms < notes.retry_at_ms
-        return notes.failures - 1 if is_early else notes.failures, notes.is_lost
+        return (notes.failures - 1 if is_early else notes.failures), notes.is_lost
 
     def is_cancelled(self, claim: bytes) -> bool:
         """Whether the job with this claim must not return."""
@@ -119,24 +135,28 @@ class JobsOfKey:
         if key_text(claim) != self._claimed or self._claimed == self._waiting:  # Somebody has overwritten the locator.
             self.note_removal(revision, claim)
             return
-        # An attempt counts only if it is a new one, and not the early repetition that `inherited` describes.
+        # An attempt counts only if it is a new one, and not the early repetition that `inherited` describes. A pause
+        # without a failure means that the handler has raised `Retry`, which clears the failures. In the remaining
+        # cases, the job was given back, its claim ran out, or a repetition failed, and the failures stay as they are.
         if failed_attempt > self._notes.failures:
             self._notes = KeyNotes(self._notes.failures + 1, self._keys.wall_ms + pause_ms, is_lost)
-        elif pause_ms and not failed_attempt:  # The handler has raised `Retry`.
+        elif pause_ms and not failed_attempt:
             self._notes = NO_NOTES
         else:
             self._notes = KeyNotes(self._notes.failures, self._notes.retry_at_ms, is_lost)
         self._end_claim(revision)
 
     def _end_claim(self, revision: int) -> None:
-        """The end of a claim lets the blocked job return."""
+        """Save the locator without its claim, and put the waiting job back into its queue if it is blocked."""
         self._save(revision, self._waiting, "")
         is_blocked = self._waiting and self._waiting.startswith(blocked_prefix(self._queue))
-        # An overdue job is about to return anyway.
+        # `expire` moves a delayed item to its queue. `record` hides an item whose deadline has passed, and such an item
+        # is about to be moved anyway.
         if is_blocked and self._keys.record(blocked := key_bytes(self._waiting)):
             self._keys.expire(revision, blocked)
 
     def _exists(self, item: str) -> bool:
+        """Whether an item is in the store, even if its deadline has passed."""
         return bool(item and self._keys.records.get(key_bytes(item)))
 
     def _save(self, revision: int, waiting: str, claimed: str) -> None:

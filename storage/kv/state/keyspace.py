@@ -4,12 +4,17 @@ A `Keyspace` maps each key to its *record*, which holds the value with its revis
 `put` and `remove` change a record, and keep the history, the indexes and the leases in step with it. The handlers in
 storage/kv/ decide what to write, and this class checks nothing.
 
+The store has two clocks. Keys expire by the *wall time*, which is the time of day. Leases end by the *log's time*,
+which stands still while the cluster cannot commit. An *item* of a queue is a key too. While it is delayed, or *claimed*
+by a consumer, it has a deadline at which it returns to its queue instead of just being removed.
+
 A read sees the present records, or those at a past revision, which it works out by undoing the changes in the history.
+The history reaches back to the revision that is its *floor*. A *span* is a range of keys without its end.
 
 Two kinds of removal can be too large for one entry of the log, so they go in steps:
 
-- Keys whose deadline has passed are *overdue* until a step removes them. Reads skip them meanwhile (overdue.py), and a
-  writer has to `settle` such a key before it writes that key again.
+- Keys whose deadline has passed are *overdue* until a step removes them. Meanwhile, reads hide every key whose deadline
+  is not after the *cutoff* `overdue_ms`, and a writer has to `settle` such a key before it writes that key again.
 - A delete of a large range leaves a `PendingDelete` behind, and each later step, a *sweep*, removes more of its keys.
 
 Fields with `eq=False` are not part of the data on which the servers have to agree.
@@ -64,15 +69,16 @@ from storage.kv.state.records import (
 from storage.kv.state.sorted_map import LargeChange
 
 LARGE_CHANGE_KEYS = 1_024
-"""A change of so many keys leaves its indexes and the packing of what it has written for later."""
+"""A change of at least so many keys updates its indexes later, and compresses what it has written later."""
 CHECKED_KEYS_MAX = 65_536
-"""How many keys are unpacked, in one turn, to tell that a watch has missed nothing."""
+"""The most keys that `is_untouched` reads. It blocks the event loop meanwhile, so it gives up on a larger span."""
 PLAUSIBLE_US: Final = range(1_767_225_600 * 10**6, 7_258_118_400 * 10**6)
 """The years 2026 to 2199, in microseconds since 1970. All are well below 2**53, and so exact in JavaScript."""
 LOST_REVISIONS_MAX: Final = 1 << 32
 """How far a lost epoch is taken to have gone on, if the clock cannot tell."""
 _SEARCHED_KEYS: Final = 1_024
-"""Once a read of the past has met so many later keys, it finds all such keys in one pass through the history."""
+"""Once a read of the past has met so many keys that did not exist then, it finds all of them in one pass through the
+history, instead of searching the history for each."""
 _STEPS_NOTED: Final = 1_024
 """The greatest length of `Keyspace.swept`."""
 _RAW_ROOT: Final = ROOT.encode()
@@ -118,25 +124,27 @@ class Keyspace:
     saves_pages: bool = False
     """Whether it is at level 6 or above, where snapshots hold pages and indexes."""
     reserved_ms: ReservedMs | None = field(default=None, eq=False)
-    """From level 5 on: the rule by which items are held back from their queue (claims.py)."""
+    """A function that says for how much longer a call has reserved a queue, which holds back returning items meanwhile.
+    It is None below level 5. The store sets it, because this folder must not import tables/reservations.py."""
     value_bytes_max: int = OLD_VALUE_BYTES_MAX
     """The size limit of a value at the cluster's level."""
     sweeps: list[PendingDelete] = field(factory=list)
     """The large deletes in progress. The first takes the next step."""
     swept: deque[tuple[PendingDelete, int]] = field(factory=deque, eq=False)
-    """The latest steps of large deletes, each with the revision after it. A fetch of the past needs them to tell that a
-    range was half deleted then. No command depends on them."""
+    """The latest steps of large deletes. Each is the range that the step has covered, with the revision at which its
+    delete began, and is paired with the revision after the step. A fetch of the past needs them to tell that a range
+    was half deleted then. No command depends on them."""
     restored_at: int = field(default=0, eq=False)
     """No restore of an instance has ended after this revision. Only this server's reads depend on it."""
     has_spelled_keys: bool = False
-    """Whether a key at level 1 differs from its text (storage/kv/messages/keys.py). A snapshot of that level then has
-    to sort the keys, because it is in the order of their texts."""
+    """Whether a key was written at level 1 whose text needs escapes, as a key does that is not UTF-8. A snapshot of
+    that level is in the order of the texts, so it then has to sort the keys anew."""
     loaded_bytes: int = 0
-    """The size before the first change that was added to the history."""
+    """What `size` was when the history began. The history counts the growth since, so a put need not."""
     wall_ms: int = 0
     """The cluster's time at the last entry, in milliseconds since 1970; 0 below level 4."""
     overdue_ms: int = 0
-    """The wall time while overdue keys are left over (overdue.py), else 0."""
+    """The cutoff: the wall time while overdue keys are left, and 0 while there are none."""
     cutoffs: Cutoffs = field(factory=Cutoffs)
     """What `overdue_ms` was at each past revision, so that a read of the past hides the same keys as a read did then.
     """
@@ -151,12 +159,14 @@ class Keyspace:
     @property
     def has_items_due(self) -> bool:
         """Whether overdue items are left over that have yet to return to their queues."""
+        # `due` gives the items before all other keys, so its first key tells.
         return bool(self.overdue_ms) and any(map(is_waiting_item, self.records.timers.due(self.overdue_ms, 1)))
 
     def may_have_items_due(self, span: Span) -> bool:
         """Whether overdue items may be in a range.
 
-        A delete does not see them, so they would return to their queue after it. Only a `PendingDelete` prevents that.
+        A delete does not see such items, so they would return to their queue after the delete. The caller prevents that
+        by leaving a `PendingDelete`, because an item that lies in the range of one is dropped instead.
         """
         # Only the instances of replicated classes have queues.
         is_of_instances = max(span[0], _INSTANCES[0]) < min(span[1], _INSTANCES[1])
@@ -175,6 +185,7 @@ class Keyspace:
     @property
     def snapshot_bytes(self) -> int:
         """About how many bytes of keys, records and history a snapshot would have."""
+        # `frozen(...)[1]` is the blocks that a snapshot includes. Below level 3 it has only a short tail of changes.
         return self.size + sum(block.size for block in self.history.frozen(self.size)[1] if self.finishes_steps)
 
     def put(self, revision: int, key: bytes, value: bytes, lease: int = 0, deadline: int | None = None) -> None:
@@ -182,8 +193,8 @@ class Keyspace:
 
         deadline: a wall time after the present one or a `claim_deadline`, 0 for none, or None to keep the key's.
         """
-        # `block_for` and `grew` are the two halves of a put, which find the old record and store the new one in one
-        # search.
+        # `block_for` returns the dict that has the old record and takes the new one, so one search serves both. `grew`
+        # then tells the map the change in size.
         block = self.records.block_for(key)
         before = block.get(key)
         if not self.has_versions:
@@ -234,6 +245,7 @@ class Keyspace:
         self, revisions: list[int], keys: Sequence[bytes], values: Sequence[bytes], deadlines: Sequence[int]
     ) -> tuple[list[bytes | None], list[bytes]]:
         """`put_records` in key order, so that each page is unpacked once. The results have the order of `keys`."""
+        # `order` lists the positions of the keys in key order. `places` is its inverse, which restores the given order.
         order = sorted(range(len(keys)), key=keys.__getitem__)
         ordered = [revisions[at] for at in order], [keys[at] for at in order], [values[at] for at in order]
         olds, news = put_records(self.records, *ordered, wide=self.has_wide_records)
@@ -264,7 +276,9 @@ class Keyspace:
         """Remove keys whose present records the caller has just read."""
         for is_definition, group in groupby(records.items(), lambda pair: RAW_INDEX_FOLDER in pair[0]):
             some = dict(group)
-            if is_definition or len(some) == 1:  # A waiting index may begin, and it reads the rows that are left.
+            # Definitions are removed one by one, and in their place among the rows. Removing one may begin the index of
+            # a waiting definition, and that index reads the rows that are left at that moment.
+            if is_definition or len(some) == 1:
                 for key in some:
                     self._remove(revision, key)
             else:
@@ -305,8 +319,8 @@ class Keyspace:
         first = self.records.timers.next_deadline() if self.records.timed_count else None
         if first is not None and first <= wall_ms:
             self.expire_due(most)
-        # Claims end by the log's time, but that is checked here because a sealed cluster must end no claim. Such a
-        # cluster still advances the log's time, but not the wall time.
+        # Claims end by the log's time, but that is checked here because a sealed cluster, which takes no more writes,
+        # must end no claim. Such a cluster still advances the log's time, but not the wall time.
         if (
             self.records.timers.claim_count
             and self.has_log_time_claims
@@ -323,7 +337,10 @@ class Keyspace:
         return len(removed)
 
     def claim_deadline(self, ttl_ms: int) -> int:
-        """The deadline of a claim that is to last so long from now."""
+        """The deadline of a claim that is to last so long from now.
+
+        A deadline in log time is stored with LOG_TIME_BASE added. It is then above every wall time, and never overdue.
+        """
         return (LOG_TIME_BASE + self.time_ms if self.has_log_time_claims else self.wall_ms) + ttl_ms
 
     def wall_deadline(self, record: bytes | None) -> int:
@@ -335,13 +352,16 @@ class Keyspace:
         return max(1, self.wall_ms + left_ms)
 
     def convert_claims(self) -> None:
-        """Have the claims of level 4 last by the log's time, for as long as they have left."""
+        """At the rise to level 5, turn the claims' deadlines from wall time into log time. Each keeps its time left."""
         revision = self.revision + 1
         for key, record in self.records.claims_between(self.wall_ms, LOG_TIME_BASE):
             self.put(revision, key, value_of(record), deadline=self.claim_deadline(deadline_of(record) - self.wall_ms))
 
     def resume_claims(self) -> None:
-        """Give the claims of a backup that was just restored the time that they had left."""
+        """Turn the claims of a backup that was just restored into log time again.
+
+        A backup stores each claim's time left as its deadline, because the log's time means nothing to another cluster.
+        """
         if self.has_log_time_claims:
             for key, record in self.records.claims_between(0, TIME_LEFT_MAX_MS):
                 resumed = with_deadline(record, self.claim_deadline(deadline_of(record)))
@@ -358,7 +378,8 @@ class Keyspace:
     def _expire_all(self, keys: Sequence[bytes]) -> None:
         """End these due keys at one new revision."""
         revision = self.revision + 1
-        # Note that this revision only removes hidden keys, so that a read of the past can skip its changes.
+        # If this revision only removes keys, record their latest deadline. A read of the past whose cutoff had hidden
+        # them all can then skip the revision. That does not hold for items, which are written to their queues.
         if self.overdue_ms and not any(map(is_waiting_item, keys)):
             self.cutoffs.removals[revision] = max(deadlines_in(filter(None, self.records.get_all(keys))))
         for are_items, some in groupby(keys, is_waiting_item):
@@ -383,13 +404,14 @@ class Keyspace:
             self.cutoffs.add(self.revision, overdue_ms, self.history.floor)
 
     def load(self, revision: int, kvs: Sequence[KeyValue]) -> None:
-        """Take over keys of another store as they are. How they came about is unknown, so the history begins anew.
+        """Take over keys of another store as they are, and go on at this revision. A key with version 0 is removed.
 
-        A key with version 0 is removed.
+        No ordinary changes lead to the new state, so the history begins anew, and all earlier revisions are compacted.
         """
         if revision >= PLAUSIBLE_US.start:
-            # Such a revision comes from a restore, or follows one. The shipper must not describe this as ordinary
-            # changes, because a replay of those may have earlier large deletes, which would take the loaded keys.
+            # Such a revision comes from a restore, or follows one. `end` tells the shipper, which uploads the history's
+            # changes to the backup, that the history does not describe what comes next. If the loaded keys were
+            # replayed as ordinary changes, an earlier large delete could take them for old keys and remove them.
             self.history.end()
         for kv in kvs:
             if kv.version:
@@ -407,8 +429,9 @@ class Keyspace:
     def begin_epoch(self, wall_us: int, reached: int = 0) -> None:
         """Go on above every revision of a lost epoch, with the past compacted and with other lease ids.
 
-        The new revision is the wall time in microseconds. No store makes a million revisions a second, so no epoch
-        that began earlier has got there. reached: the last revision that is known of the lost epoch.
+        The new revision is the wall time in microseconds. No store makes a million revisions a second, so no epoch that
+        began earlier has got there. reached: the last revision that is known of the lost epoch. If the clock is not
+        ahead of that, the clock is wrong, and the store jumps by LOST_REVISIONS_MAX instead.
         """
         revision = wall_us if wall_us in PLAUSIBLE_US else PLAUSIBLE_US.start
         if revision <= reached:
@@ -418,9 +441,10 @@ class Keyspace:
         self.leases.seed_ids(str(wall_us))
 
     def renumber_locks(self) -> None:
-        """Give the keys of locks new revisions, in their old order.
+        """Give the keys of locks new revisions, in their old order, so that the waiters keep their places.
 
-        A lost epoch may have passed a lock on. The guards of all its holders would hold again with the old revisions.
+        A holder guards its writes by comparing the revision of its lock's key. A lock may have passed on in the lost
+        epoch, and the guard of its former holder would hold again if the key kept its old revision.
         """
         keys = (key for key, lease in self.leases.of_key.items() if is_lock(key, lease.id))
         locks = [key_value(key, record) for key in keys if (record := self.records.get(key))]
@@ -431,13 +455,16 @@ class Keyspace:
         self.load(self.revision + len(locks), locks)
 
     def skip_lost_keys(self) -> None:
-        """Let the counters of `Table.add` jump, and remove its blocks, because a lost epoch may have used more keys."""
+        """Keep `Table.add` from giving out a key that a lost epoch has used.
+
+        Each table's counter of keys jumps ahead. The *blocks* of keys that processes have reserved are removed.
+        """
         changed: list[KeyValue] = []
         start, end = prefix_span(_RAW_ROOT)
         # It leaps from one instance to the next, so that the pages with rows stay packed.
         while first := next(self.records.pairs(start, end), None):
             instance = instance_of(first[0])
-            if not instance:
+            if not instance:  # This key lies outside of all instances, so go on with the next one.
                 start = first[0] + b"\0"
                 continue
             for key, record in self.records.pairs(*prefix_span(instance + KEY_COUNTERS.encode())):
@@ -465,7 +492,10 @@ class Keyspace:
             self.swept.appendleft((both, done))
 
     def spans_being_deleted(self, revision: int) -> list[Span]:
-        """The spans that large deletes had yet to get to at a revision."""
+        """The spans that large deletes had yet to remove at a revision.
+
+        These are the spans that are still left and those of the later steps, if their delete had begun by then.
+        """
         left = [*self.sweeps, *(step for step, done in self.swept if revision < done)]
         return [(delete.start, delete.end) for delete in left if delete.revision <= revision]
 
@@ -487,6 +517,8 @@ class Keyspace:
 
     def records_at(self, keys: Sequence[bytes], revision: int) -> list[bytes | None]:
         """The records of keys at a past revision that the history knows."""
+        # If keys were overdue then, `record` has to hide them. Otherwise all present records can be read together, and
+        # `history.then` turns each into the record at the revision.
         if self.cutoffs.at(revision):
             return [self.record(key, revision) for key in keys]
         then = self.history.then
@@ -511,7 +543,8 @@ class Keyspace:
         return self._as_of(revision, merge(pairs, removed, key=itemgetter(0), reverse=reverse))
 
     def _as_of(self, revision: int, pairs: Iterable[tuple[bytes, bytes | None]]) -> Iterator[tuple[bytes, bytes]]:
-        """Those of these keys that were there at a revision, with the records that they had."""
+        """Those of these keys that existed at a revision, with their records then. pairs: with the present records."""
+        # `passed` counts the keys that did not exist then. `created` stays empty until there have been many.
         passed, created = 0, set[bytes]()
         for key, record in pairs:
             if key in created:
@@ -537,7 +570,7 @@ class Keyspace:
                 yield key, record
 
     def _changes_above(self, span: Span, revision: int, cutoff_ms: int) -> Iterator[KeyChange]:
-        """The changes after a revision, without the steps that removed only what was overdue at this time."""
+        """The changes of a span after a revision, without the steps that only removed keys which this cutoff hides."""
         steps = self.cutoffs.removals
         return self.history.within_but(span, revision, self.records, lambda later: 0 < steps.get(later, 0) <= cutoff_ms)
 
@@ -552,18 +585,22 @@ class Keyspace:
 
         has_next: whether more pages follow. Several reads of one revision share its view.
         """
+        # Only the present records can be frozen. So a read of the past gets a view only if another read has opened it.
         if is_first and has_next and (revision <= 0 or revision == self.revision or revision in self.history.views):
             self.history.views.open(max(revision, 0) or self.revision, self.records, self.overdue_ms)
         elif not is_first and not has_next:
             self.history.views.close(revision)
 
     def call_view(self, reader: int, revision: int) -> View | None:
-        """A long call's frozen view of a revision, which is opened if need be; None if it cannot have one."""
+        """A long call's frozen view of a revision, which is opened if need be. reader: the number that names the call.
+
+        Returns None if too many views are open, if the history lacks the revision, or if there is too much to undo.
+        """
         views = self.history.call_views
         view = views.read(reader, revision)
         if view is not None:
             return view
-        views.close(reader)
+        views.close(reader)  # The reader may have a view of another revision.
         if len(views) >= CALL_VIEWS_MAX or not self.history.floor <= revision <= self.revision:
             return None
         changes = [*islice(self.history.after(revision), UNDONE_CHANGES_MAX + 1)]
@@ -583,8 +620,9 @@ class Keyspace:
     def is_untouched(self, span: Span, revision: int) -> bool:
         """Whether it is certain that no key of a span changed after a revision and up to the floor of the history.
 
-        A watch from before the floor can then go on. Puts show in the revisions of the records, and removals in the
-        history's tombstones.
+        A watch from before the floor can then go on, although those changes are dropped. A put shows in the revision of
+        the key's record. A removal shows in the *tombstones*, which roughly remember the removals below the floor, back
+        to the revision `tombstones.since`.
         """
         history, floor = self.history, self.history.floor
         if revision < history.tombstones.since:
@@ -605,6 +643,7 @@ class Keyspace:
         if revision <= 0:
             return self.visible.count(*span)
         cutoff_ms = self.cutoffs.at(revision)
+        # The count then is the count now, less the keys gained since. With a cutoff, both leave out what it hides.
         if not cutoff_ms:
             return self.records.count(*span) - self.history.growth(span, revision)
         growth = sum(
@@ -614,7 +653,10 @@ class Keyspace:
         return view_of(self.records, cutoff_ms).count(*span) - growth
 
     def key_value(self, key: bytes, record: bytes, *, with_value: bool = True) -> KeyValue:
-        """A key as etcd shows it, also with a lease of level 1, which is not in its record."""
+        """A key as etcd shows it.
+
+        A record of level 1 does not name its lease. The table of leases does, but only for the key's present record.
+        """
         shown = key_value(key, record, with_value=with_value)
         if not shown.lease and key in self.leases.of_key:
             is_present = shown.mod_revision <= self.revision and record == self.records.get(key)

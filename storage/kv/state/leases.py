@@ -1,6 +1,7 @@
 """The leases of the key-value store: which there are, when they end, and which keys are attached to them.
 
-They end by the log's time (actors/raft/turn.py), so at the same entry on every server.
+Leases end by the *log's time*, which comes with each entry and stands still while the cluster cannot commit. So a lease
+ends at the same entry on every server, and outlasts an outage.
 
 A lease ends in two stages. Once its `ends_ms` has come, clients no longer see it. It stays in the table until
 `take_keys` has taken its last key, which for a large lease needs several entries of the log.
@@ -39,6 +40,7 @@ LEASED_KEY_BYTES = 130
 """The memory of a lease, and what each of its keys takes beside the key's own bytes."""
 
 _FEW_KEYS = 32
+"""`is_within` looks at each key of a lease that has no more than these, and keeps counts for a larger lease."""
 
 LeaseRow = tuple[int, int, int, list[bytes]]
 """(id, ttl_ms, the log's time at which it ends, its keys). The ttl_ms of a retired lease is negated."""
@@ -58,10 +60,11 @@ class LeaseRecord:
     keys: dict[bytes, None] = field(factory=dict)
     """Its keys, in the order in which they were attached."""
     is_retired: bool = False
-    """Whether it is of a lost epoch, and cannot be renewed."""
+    """Whether the lease is from an earlier epoch, and so cannot be renewed."""
     owner: Rights | None = None
     _outside: dict[tuple[bytes, ...], int] | None = field(default=None, init=False, eq=False)
-    """How many keys are outside some prefixes, so that a large lease is not searched for each put."""
+    """For each set of prefixes that `is_within` was asked about, how many of the keys begin with none of them. Each put
+    of a client with limited rights asks that, and a large lease must not be searched each time."""
 
     def is_within(self, prefixes: tuple[bytes, ...]) -> bool:
         """Whether each of its keys begins with one of these prefixes."""
@@ -73,7 +76,7 @@ class LeaseRecord:
         return not self._outside[prefixes]
 
     def count(self, key: bytes, step: int) -> None:
-        """Note that a key was attached (1) or detached (-1)."""
+        """Keep `_outside` current, after a key was attached (step 1) or detached (step -1)."""
         if self._outside:
             for prefixes in self._outside:
                 if not key.startswith(prefixes):
@@ -86,7 +89,7 @@ class LeaseTable:
     def __init__(self, last_id: int = 0, rows: Iterable[LeaseRow] = (), owners: Iterable[OwnerRow] = ()) -> None:
         self.last_id = last_id
         self.next: LeaseRecord | None = None
-        """The lease that ends next."""
+        """The lease with the earliest end. It may have ended already, and still have keys to be taken."""
         self.of_key: dict[bytes, LeaseRecord] = {}
         """The lease of each leased key."""
         self.held: Counter[str] = Counter()
@@ -94,7 +97,8 @@ class LeaseTable:
         self._key_bytes = 0
         self._leases: dict[int, LeaseRecord] = {}
         self._ends: list[tuple[int, int]] = []
-        """A heap of (expiry time, id).  Renewals leave stale items in it."""
+        """A heap of (ends_ms, id). A heap cannot remove an item from its middle, so a renewal just adds another. An
+        item is *stale* if its lease is gone, or has another `ends_ms` by now."""
         for lease_id, ttl_ms, ends_ms, keys in rows:
             if lease_id not in self._leases:  # A lease with many keys has several rows.
                 self._add(LeaseRecord(lease_id, abs(ttl_ms), ends_ms, is_retired=ttl_ms < 0))
@@ -119,19 +123,25 @@ class LeaseTable:
         return self._leases.get(lease_id)
 
     def seed_ids(self, seed: str) -> None:
-        """Count ids from a place that the seed and the last id choose, far from those of any other epoch."""
+        """Go on counting ids from a pseudo-random number, so that they do not repeat the ids of another epoch.
+
+        The number follows from the seed and the last id, so every server gets the same one.
+        """
         digest = blake2b(f"{self.last_id} {seed}".encode(), digest_size=16).digest()
         self.last_id = _FIRST_IDS[int.from_bytes(digest) % (_FIRST_IDS.stop - _FIRST_IDS.start)]
 
     def new_id(self, base: int = 0) -> int:
-        """An id above `base` that was never given here, and that no client has chosen for a present lease."""
+        """An id above `base` that was never given out here.
+
+        etcd's API has its own base. Its clients may also choose an id themselves, so the ids in use are skipped.
+        """
         self.last_id += 1
         while base + self.last_id in self._leases:
             self.last_id += 1
         return base + self.last_id
 
     def grant(self, ttl_ms: int, now_ms: int, lease_id: int = 0) -> LeaseRecord:
-        """A new lease, with this id, which is free, or with a new one."""
+        """Add a lease. lease_id: an id that the caller knows to be free, or 0 for a new id."""
         return self._add(LeaseRecord(lease_id or self.new_id(), ttl_ms, now_ms + ttl_ms))
 
     def set_owner(self, lease_id: int, owner: Rights) -> None:
@@ -150,10 +160,10 @@ class LeaseTable:
         self._find_next()
 
     def retire(self, lease: LeaseRecord, now_ms: int) -> None:
-        """Let a lease of a lost epoch last for one more TTL, and refuse its renewal.
+        """Let a lease of an earlier epoch last for one more TTL, and refuse its renewal.
 
-        Its holder may rely on a renewal that was lost, so it must not end sooner. The holder may also rely on keys that
-        were lost, such as a lock's, and only a refused renewal tells it.
+        The holder may rely on a renewal that was lost, so the lease must not end sooner. The holder may also rely on
+        keys that were lost, such as a lock's, and only a refused renewal tells the holder so.
         """
         lease.is_retired = True
         self.renew(lease, now_ms)
@@ -177,13 +187,16 @@ class LeaseTable:
             ends_ms, lease_id = heapq.heappop(self._ends)
             if (lease := self._leases.get(lease_id)) is not None and lease.ends_ms == ends_ms:
                 found[lease_id] = lease
-        # They stay in the heap until their keys are taken.
+        # Popping was only the way to read the heap in order. The leases have to stay in it until their keys are taken.
         for lease in found.values():
             heapq.heappush(self._ends, (lease.ends_ms, lease.id))
         return [*found.values()]
 
     def take_keys(self, lease: LeaseRecord, most: int, *, locks_last: bool = False) -> list[bytes]:
-        """Take some keys from a lease that has ended. It is removed with its last key."""
+        """Detach at most `most` keys from a lease that has ended, and return them for the caller to remove.
+
+        The lease leaves the table with its last key.
+        """
         keys = list(islice(keys_with_locks_last(lease) if locks_last else lease.keys, most))
         for key in keys:
             del self.of_key[key], lease.keys[key]
@@ -261,10 +274,11 @@ def _shared(owner: Rights) -> Rights:
 
 
 def keys_with_locks_last(lease: LeaseRecord) -> Iterator[bytes]:
-    """A lease's keys in the order of their removal, so that a lock's next holder finds none of the others.
+    """A lease's keys in the order of their removal, in which the key of a lock comes last.
 
-    The key of a lock or an election ends with its lease's id in hex, and comes last. A lock that a client names in
-    another way is written before the keys that it protects, so the newest keys come first.
+    A large lease ends in several steps, and a lock's next holder must not find keys of the last holder. The key of a
+    lock or an election ends with its lease's id in hex. A lock that a client names in another way cannot be recognized,
+    but it was written before the keys that it protects, so the newest keys come first.
     """
     endings = b"/%x" % lease.id, b"/%016x" % lease.id
     yield from (key for key in reversed(lease.keys) if not key.endswith(endings))

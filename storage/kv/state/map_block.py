@@ -1,10 +1,17 @@
-"""A block of a sorted map: its hot pairs in a dict, and its cold pairs in pages.
+"""A block of a sorted map (sorted_map.py), which holds the pairs of one range of keys.
+
+The pairs that were written lately are *hot*, and lie in a dict. The others are *cold*, and lie in compressed *pages*
+(pages.py), which are in key order. The *range* of a page goes from its first key up to the next page's first key. The
+first page's range also has all lower keys, and the last page's all higher ones.
 
 A write changes no page. It marks the key as stale there, and puts the pair into the dict. So each key counts in one
 place only, and a page is compressed anew once for all the writes that it has had when its block is packed.
 
-So a key's value is in `hot` if the key is there, and otherwise in its page unless the key is in `stale`. To *pack* a
-block is to move its hot pairs into new pages (pages.py). A *run* is the pairs in the range of one page, in order.
+So a key's value is in `hot` if the key is there, and otherwise in its page unless the key is in `stale`. A deleted cold
+key is stale without being hot. To *pack* a block is to move its hot pairs into new pages. The hot keys in the range of
+a page lie *beside* that page, and a *run* is a page's current pairs merged with those beside it, in order.
+
+The map itself writes to `hot` and keeps the counts. A `number` is the position of a page in `pages`.
 """
 
 from __future__ import annotations
@@ -36,14 +43,16 @@ class MapBlock(Struct, eq=False, gc=False):
     hot: dict[bytes, bytes] = {}
     pages: tuple[CompressedPage, ...] = ()
     stale: dict[bytes, None] = {}
-    """The keys in pages that were overwritten or deleted since. The garbage collector would track a set."""
+    """The keys in pages that were overwritten or deleted since. It is a dict with no values, because the garbage
+    collector would track a set."""
     deletes: int = 0
-    """How many keys were deleted since the pages were made."""
+    """How many deletes have left a dead pair in a page since the block was packed."""
     epoch: object = None
     """The token of the map that may change the block in place. Any other map shares the block, and has to copy it
-    first."""
+    first. This has nothing to do with the epochs that a restore begins."""
     order: list[bytes] | None = None
-    """The hot keys in order, from the first read of a range on. A write that adds or removes one keeps it so."""
+    """The hot keys in order, or None until a read of a range needs them. From then on, the map updates this list
+    whenever it adds or removes a hot key."""
 
     @classmethod
     def of_pages(cls, pages: Iterable[CompressedPage]) -> MapBlock:
@@ -70,10 +79,14 @@ class MapBlock(Struct, eq=False, gc=False):
         value = self.hot.get(key)
         if value is not None or not self.pages or key in self.stale:
             return value
+        # This is `_number_of` written out, which saves a call for each read.
         return self.pages[bisect_right(self.pages, key, 1, key=_FIRST) - 1].get(key)
 
     def take_cold(self, key: bytes) -> bytes | None:
-        """Take a key that is not hot out of the pages; returns its value. `count` stays as it is."""
+        """Make the pages' pair of a key stale, and return its value; None if they have no current pair of that key.
+
+        The key must not be hot. `count` stays as it is, because the caller may go on to make the pair hot.
+        """
         if not self.pages or key in self.stale:
             return None
         number = self._number_of(key)
@@ -108,7 +121,9 @@ class MapBlock(Struct, eq=False, gc=False):
             if self.stale and not self.stale.keys().isdisjoint(keys):
                 is_current = [key not in self.stale for key in keys]
                 keys, values = [*compress(keys, is_current)], [*compress(values, is_current)]
-            if hot and not keys:  # The new items of a queue come after its page, and most readers take only a few.
+            # If the page has no pair in the range, the hot pairs need no merging, and are looked up only as they are
+            # read. That is usual for a queue, whose new items come after its page and whose readers take only a few.
+            if hot and not keys:
                 yield _run(self.hot, self._keys_beside(number, hot)[::step])
             elif hot and (beside := self._beside(number, hot)):
                 yield iter(sorted([*zip(keys, values, strict=True), *beside.items()])[::step])
@@ -116,7 +131,7 @@ class MapBlock(Struct, eq=False, gc=False):
                 yield zip(keys[::step], values[::step], strict=True)
 
     def all_runs(self) -> Iterator[Iterator[tuple[bytes, bytes]]]:
-        """All pairs in order. This goes past the cache, and so checks each page."""
+        """All pairs in order, page by page. This does not use the cache of pages, so each page's checksum is tested."""
         hot = sorted(self.hot)
         if not self.pages:
             yield _run(self.hot, hot)
@@ -129,7 +144,8 @@ class MapBlock(Struct, eq=False, gc=False):
         count = len(self.hot_keys(start, end))
         if self.pages:
             pages = [self.pages[number] for number in self._numbers_of(start, end)]
-            # Only the first and the last page can have keys outside the range.
+            # Only the first and the last page can have keys outside the range. The set counts a lone page once. The
+            # pages also have the stale keys, which are deleted or were counted as hot, so those are subtracted.
             count += sum(_count(page.read()[0], start, end) for page in {*pages[:1], *pages[-1:]})
             count += sum(page.count for page in pages[1:-1]) - _count(self.stale, start, end)
         return count
@@ -148,13 +164,14 @@ class MapBlock(Struct, eq=False, gc=False):
         hot, stale = self.order or sorted(self.hot), sorted(self.stale)
         if not self.pages:
             return hot[rank]
-        packed = [0, *accumulate(map(_COUNT, self.pages))]
+        cold_before = [0, *accumulate(map(_COUNT, self.pages))]  # for each page, the pairs in the pages before it
 
         def keys_below(number: int) -> int:
             """How many of the block's keys come before the range of a page."""
             first = self.pages[number].first if number else b""
-            return packed[number] + bisect_left(hot, first) - bisect_left(stale, first)
+            return cold_before[number] + bisect_left(hot, first) - bisect_left(stale, first)
 
+        # The key lies in the range of the last page that has no more than `rank` keys before it.
         number = bisect_right(range(len(self.pages)), rank, key=keys_below) - 1
         keys = self.pages[number].read()[0]
         if hot or stale:
@@ -167,11 +184,16 @@ class MapBlock(Struct, eq=False, gc=False):
         Each page notes whether it has a key with NOTED_PART, so a search for that part unpacks only those pages.
         """
         pages = [page for page in self.pages if page.has_noted_part] if NOTED_PART in part else self.pages
+        # One search in a dict's joined keys rules out most dicts. It can match across two keys, so each is tested
+        # again.
         likely = (pairs for pairs in (self.hot, *map(self._current, pages)) if part in b"".join(pairs))
         return sorted(key for pairs in likely for key in pairs if part in key)
 
     def packed(self, pairs_max: int = maxsize) -> MapBlock:
-        """An equal block without hot pairs and stale keys. It shares the pages that had none."""
+        """An equal block without hot pairs and stale keys. It shares the pages in whose range nothing has changed.
+
+        pairs_max: about how many pairs a new page has at most.
+        """
         if self.count == len(self.hot):  # No page has a pair left that is needed, so none is unpacked.
             return self.of_pages(pages_of(self.hot, pairs_max))
         # Only the pages in whose range a key was written or deleted are made anew.
@@ -182,7 +204,8 @@ class MapBlock(Struct, eq=False, gc=False):
         pages: list[CompressedPage] = []
         pairs: dict[bytes, bytes] = {}
         for number, page in enumerate(self.pages):
-            if pairs or number in touched:  # `pairs` are those of the page before, if they were too few for a page.
+            # Pairs that are too few to compress well (`is_scant`) stay in `pairs`, and join those of the next page.
+            if pairs or number in touched:
                 pairs |= self._current(page) | changes[number]
                 if not is_scant(pairs):
                     pages += pages_of(pairs, pairs_max)
@@ -196,6 +219,7 @@ class MapBlock(Struct, eq=False, gc=False):
         return bisect_right(self.pages, key, 1, key=_FIRST) - 1
 
     def _numbers_of(self, start: bytes, end: bytes) -> range:
+        """The positions of the pages whose ranges overlap this range."""
         return range(self._number_of(start), bisect_left(self.pages, end, 1, key=_FIRST))
 
     def _current(self, page: CompressedPage) -> dict[bytes, bytes]:

@@ -1,16 +1,19 @@
-"""A map of records in a snapshot of level 6 (storage/kv/snapshot.py): its blocks as they lie in memory.
+"""Writes a map of records into a snapshot and reads it back, from level 6 on (storage/kv/snapshot.py).
 
-Nothing is compressed to write it, and nothing is unpacked to read it. A frame is a length, and so many bytes of
-MessagePack. The layout:
+The map is the store's records, or the entries of an index. It is saved as it lies in memory, so nothing is compressed
+to write it, and nothing is unpacked to read it. A map is a list of *blocks* (map_block.py). A block has *hot* pairs in
+a dict, compressed *pages*, and the *stale* keys whose pairs in those pages no longer count.
 
-- the frame `_Map`; then for each block, the frame `_SavedBlock`, its frames of hot pairs, and its frames of pages
-- a frame that says whether a key has a deadline
-- if so: a frame with the deadlines of each block, and the three sets of timers (timers.py), each as a map.
-  Those of an index are empty.
+A *frame* is a length, followed by so many bytes of MessagePack. The layout is:
 
-A block (map_block.py) has *hot* pairs in a dict, compressed *pages*, and the *stale* keys whose pairs in those pages no
-longer count. Servers divide the same pairs differently among these. So replicas do not compare these bytes, but those
-of `compared_pairs` and `compared_timers`.
+1. The frame `_Map`. Then, for each block, the frame `_SavedBlock`, its frames of hot pairs, and its frames of pages.
+2. A frame that says whether any key has a deadline. If none has, the map ends here.
+3. For each block, a frame with its deadlines.
+4. The three sets of *timers*, which have the keys in the order of their deadlines (timers.py). Each set is a map in the
+   form of point 1. An index has no timers, but three empty sets are written for it.
+
+Servers divide the same pairs differently among blocks, dicts and pages. So when replicas compare their state by a
+*digest*, they do not hash these bytes, but those of `compared_pairs` and `compared_timers`.
 """
 
 from __future__ import annotations
@@ -34,6 +37,7 @@ from storage.kv.state.timers import Timers
 from transport.util.decoding import Decode, decoder
 
 _FRAME_BYTES: Final = 1 << 20
+"""A block's hot pairs and pages are divided into frames of about this size."""
 _LENGTH_BYTES: Final = 4
 _COMPARED_PAIRS: Final = 256
 
@@ -67,7 +71,11 @@ _decode_deadlines: Decode[list[int]] = decoder(list[Annotated[int, Meta(ge=0)]])
 
 
 def map_pieces(records: RecordMap) -> Iterator[bytes]:
-    """The bytes of a map as of now. Taking them raises DamagedPageError, so no damage reaches a disk."""
+    """The bytes of a map as it is at this call, even if the map changes while the result is read.
+
+    Reading the result raises DamagedPageError for a page with a wrong checksum, so that no damage reaches a disk.
+    """
+    # Every part captures its state here, and only encodes it later.
     parts = [_block_pieces(records), iter([frame_of(bool(records.timed_count))])]
     if records.timed_count:
         parts.append(frame_of(deadlines.tolist()) for deadlines in records.block_deadlines())
@@ -76,7 +84,7 @@ def map_pieces(records: RecordMap) -> Iterator[bytes]:
 
 
 def read_map(stream: ChunkStream, kind: type[M]) -> M:
-    """The map that `map_pieces` wrote. Raises BadSnapshotError."""
+    """The map that `map_pieces` wrote. kind: `RecordMap`, or its subclass for an index. Raises BadSnapshotError."""
     made = kind()
     blocks = _load(stream, made)
     deadlines = []
@@ -92,7 +100,10 @@ def read_map(stream: ChunkStream, kind: type[M]) -> M:
 
 
 def compared_pairs(frozen: SortedMap) -> Iterator[bytes]:
-    """For a digest: the pairs of a map with short values, however they lie in blocks and pages."""
+    """For a digest: the pairs of a map, in bytes that do not depend on how they lie in blocks and pages.
+
+    Each piece has _COMPARED_PAIRS pairs, so this suits only a map with short values.
+    """
     pairs = frozen.freeze()
     while some := [*islice(pairs, _COMPARED_PAIRS)]:
         yield msgpack.encode(some)
@@ -131,19 +142,21 @@ def _block_pieces(pairs: SortedMap) -> Iterator[bytes]:
 
 def _frozen_pieces(blocks: deque[tuple[bytes, MapBlock]], size: int) -> Iterator[bytes]:
     yield frame_of(_Map(len(blocks), size))
-    while blocks:  # A block is released once it is written, because the store may have replaced it meanwhile.
+    # Each block is let go once it is written. If the store has replaced that block meanwhile, this frees its memory.
+    while blocks:
         first, block = blocks.popleft()
         hot = _in_parts(block.hot)
-        runs = [block.pages[part] for part in even_parts([len(page.data) for page in block.pages], _FRAME_BYTES)]
-        yield frame_of(_SavedBlock(first, block.stale, block.deletes, len(hot), len(runs)))
+        groups = [block.pages[part] for part in even_parts([len(page.data) for page in block.pages], _FRAME_BYTES)]
+        yield frame_of(_SavedBlock(first, block.stale, block.deletes, len(hot), len(groups)))
         yield from map(frame_of, hot)
-        for pages in runs:
+        for pages in groups:
             for page in pages:
                 page.check()
             yield frame_of(pages)
 
 
 def _in_parts(hot: dict[bytes, bytes]) -> list[dict[bytes, bytes]]:
+    """The hot pairs of a block, divided into one dict for each frame."""
     if weight_of(hot) <= _FRAME_BYTES:
         return [hot]
     pairs = [*hot.items()]

@@ -1,10 +1,16 @@
 """How reads skip *overdue* keys: those whose deadline has passed, and which are not removed yet.
 
-1. Only the store's wall time decides, which comes with the entries of the log.
-2. A step removes EXPIRED_KEYS_MAX overdue keys at most. While some remain, the wall time is the *cutoff*, and every
-   read goes through `Unexpired`. Otherwise the cutoff is 0.
-3. More keys become overdue only with a new revision, so a revision always shows the same keys (`Cutoffs`).
-4. The wall time follows the clocks back, but not while overdue keys remain: none of them may come back.
+Any number of keys can fall due at once, but one entry of the log may remove only a few of them. So the store removes
+them in *steps*, and hides the rest from all reads meanwhile.
+
+1. Only the store's *wall time* decides, which is the time of day that comes with the entries of the log.
+2. A step removes at most EXPIRED_KEYS_MAX overdue keys. While some remain, the wall time is the *cutoff*, and every
+   read goes through `Unexpired`, which hides the keys whose deadline is not after the cutoff. Otherwise the cutoff is
+   0.
+3. The cutoff hides more keys only together with a removal, which makes a new revision. So a revision always shows the
+   same keys, and `Cutoffs` remembers the cutoff of each for reads of the past.
+4. If the servers' clocks are set back, the wall time goes back too. It does not while overdue keys remain, because
+   those would reappear.
 
 For example, if 1,000 keys are due at 12:00, the first step removes 256 of them and sets the cutoff to 12:00. Reads then
 hide the other 744, and the cutoff returns to 0 when the last one is gone. The *floor* is the oldest revision that a
@@ -28,7 +34,7 @@ EXPIRED_KEYS_MAX = 256
 
 
 def unless_overdue(record: bytes | None, cutoff_ms: int) -> bytes | None:
-    """The record, or None if it is overdue at this time."""
+    """The record, or None if it is overdue at this cutoff. A record without a deadline has the deadline 0."""
     return None if 0 < deadline_of(record) <= cutoff_ms else record
 
 
@@ -50,6 +56,7 @@ class Unexpired:
     def pairs(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         """The keys of a range in order, with their records."""
         cutoff_ms, step = self._cutoff_ms, -1 if reverse else 1
+        # `live_blocks` leaves out the blocks whose keys are all overdue. A run is the pairs of one page of a block.
         for block in self._records.live_blocks(start, end, cutoff_ms, step):
             for run in block.runs(start, end, step):
                 yield from (pair for pair in run if not 0 < deadline_of(pair[1]) <= cutoff_ms)
@@ -59,7 +66,7 @@ class Unexpired:
         return self._records.count(start, end) - self._records.count_overdue(start, end, self._cutoff_ms)
 
     def border_near(self, start: bytes, end: bytes, offset: int, *, reverse: bool) -> bytes:
-        """A bound in a range that comes after about `offset` of its keys."""
+        """A key that cuts a range after about `offset` visible keys. The caller counts how far off that estimate is."""
         return self._records.live_border(start, end, offset, self._cutoff_ms, -1 if reverse else 1)
 
 
@@ -83,7 +90,7 @@ class Cutoffs:
         at least that late did not see those keys anyway, so it skips the revision. The keyspace fills this in."""
 
     def after(self, floor: int) -> list[tuple[int, int]]:
-        """The changes for a snapshot; none if the cutoff has been 0 since the floor of the history."""
+        """The pairs for a snapshot: none if the cutoff has been 0 ever since the floor, and otherwise all."""
         revision, cutoff_ms = self._changes[-1] if self._changes else (0, 0)
         return [*self._changes] if cutoff_ms or revision > floor else []
 
@@ -94,6 +101,7 @@ class Cutoffs:
 
     def add(self, revision: int, cutoff_ms: int, floor: int) -> None:
         """Note the cutoff from a revision on, and forget what was before the floor of the history."""
+        # The last pair up to the floor has to stay, because its cutoff still holds at the floor.
         current_at_floor = bisect_right(self._changes, floor, key=itemgetter(0)) - 1
         del self._changes[: max(0, current_at_floor)]
         self._changes.append((revision, cutoff_ms))

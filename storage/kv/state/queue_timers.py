@@ -1,11 +1,17 @@
 """The timers of waiting items by their queue, so that the backlog of one queue does not delay the others.
 
-Suppose that 10,000 delayed items of one queue fall due, and a moment later one item of another queue. In the order of
-the deadlines, that one item would wait for many steps. `in_turns` instead takes one item of each queue at a time.
+A *waiting item* is a delayed item of a queue, or below level 5 also a claimed one. At its deadline it moves to its
+queue, but one step of the store moves only a few hundred. Suppose that 10,000 items of one queue fall due, and a moment
+later one item of another queue. In the order of the deadlines, that one item would wait for many steps. `in_turns`
+instead takes one item of each queue at a time.
 
 These maps follow from the timers (timers.py). They are rebuilt on load, and are in neither snapshots nor digests.
 
-A *waiting item* is a delayed item of a queue, or below level 5 also a claimed one.
+A queue is named by the prefix of its waiting items, `replicated/CLASS/INSTANCE/~queue/FIELD/`. Each waiting item has a
+*timer* and an *entry*, which have the same three parts in different orders:
+
+    timer   DEADLINE  QUEUE  REST_OF_KEY
+    entry   QUEUE  DEADLINE  REST_OF_KEY
 """
 
 from __future__ import annotations
@@ -31,11 +37,12 @@ class QueueTimers:
 
     def __init__(self) -> None:
         self._by_queue = SortedMap()
-        """Each key is a queue's prefix, an item's deadline, and the rest of the item's key."""
+        """The entry of each timer. The entries of one queue lie together, in the order of their deadlines."""
         self._firsts = SortedMap()
-        """The first timer of each queue that is not in `_changed`."""
+        """The first timer of each queue that is not in `_changed`. So it has the queues in the order of falling due."""
         self._changed: set[bytes] = set()
-        """The queues that have changed lately. Their first timers are looked up once for all their changes."""
+        """The queues that are missing from `_firsts`, because their timers have changed. `_put_back` returns them, so
+        that a queue's first timer is looked up once for many changes."""
 
     def add(self, timer: bytes) -> None:
         """Add the timer of a waiting item."""
@@ -52,6 +59,7 @@ class QueueTimers:
             if len(self._changed) >= _CHANGED_MAX:
                 self._put_back()
             self._changed.add(queue)
+            # This runs before the change, so it finds the timer that `_firsts` has, if the queue has any.
             for first in islice(self._timers_of(queue, END), 1):
                 self._firsts.delete(first)
         return _entry_of(queue, timer)
@@ -73,10 +81,14 @@ class QueueTimers:
                 self._firsts.put(timer, b"")
 
     def in_turns(self, end: bytes, most: int) -> Iterator[bytes]:
-        """The timers below `end`, one of each queue in turn. At most `most` queues take part: those due first."""
+        """The timers below `end`, one of each queue in turn. At most `most` queues take part: those due first.
+
+        end: a deadline in the form in which a timer begins with it.
+        """
         self._put_back()
         firsts = [timer for timer, _ in islice(self._firsts.pairs(b"", end), most)]
         yield from firsts
+        # That was the first round. Each queue now gets an iterator of its other timers, and drops out at their end.
         queues = deque(islice(self._timers_of(_queue_of(first), end), 1, None) for first in firsts)
         while queues:
             queue = queues.popleft()
@@ -110,4 +122,5 @@ def _queue_of(timer: bytes) -> bytes:
 
 
 def _entry_of(queue: bytes, timer: bytes) -> bytes:
+    """The key of a timer in `_by_queue`. `_timers_of` turns it into the timer again."""
     return queue + timer[:DEADLINE_BYTES] + timer[DEADLINE_BYTES + len(queue) :]

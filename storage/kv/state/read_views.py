@@ -1,6 +1,9 @@
-"""Frozen views for reads in pages and for long calls: all parts show one revision, whatever the history drops.
+"""Frozen views of the store, for reads that take several requests and must all see one revision.
 
-A view shares its memory with the store (sorted_map.py). It is a server's own, and no command depends on it.
+The history could also show a past revision, but a busy store may drop that revision before the read has ended.
+
+A view is a copy of the records that shares their memory, so it costs only what is overwritten while it is open. It is a
+server's own, and no command depends on it.
 
 A list that is read in pages uses `ReadViews`, where all readers of a revision share one view. A long call of a
 replicated class uses `CallViews`, where a random number, the *reader*, names the call's own view. A client may vanish
@@ -15,10 +18,10 @@ from storage.kv.state.overdue import View, view_of
 from storage.kv.state.record_map import RecordMap
 
 VIEWS_MAX = 40
-"""The limit on open views.  One more evicts the least recently read."""
+"""The most views in `ReadViews`. One more evicts the view that was read least recently."""
 LIST_VIEWS_MAX = 4
-"""A list of Quorate's own API gets no view once this many are open, because its client may never ask for a second page.
-"""
+"""A `List` of Quorate's own API gets no view once so many are open, because its client may never ask for a second page.
+Only the ranges of etcd's API can use the rest of VIEWS_MAX."""
 CALL_VIEWS_MAX = 16
 """The limit on the views of long calls.  A further call reads the history until one of them is closed."""
 UNDONE_CHANGES_MAX = 2_048
@@ -31,9 +34,11 @@ UNREAD_MS = 15_000
 class _HeldView:
     records: View
     readers: int = 0
+    """How many paged reads share the view. `CallViews` does not use this."""
     read_ms: int | None = None
-    """The log's time of the last read. A read sets it to None, and `is_abandoned` fills in the next time that it is
-    told, because in an idle cluster the log's time is that of the last entry, however old."""
+    """About when the view was last read, by the log's time. A read only sets this to None, and the next `is_abandoned`
+    fills in its time. A read cannot note the time itself: in an idle cluster the log's time is that of the last entry,
+    which may be hours old, and the view would then look abandoned at the next entry."""
 
     def is_abandoned(self, now_ms: int) -> bool:
         if self.read_ms is None:
@@ -42,7 +47,10 @@ class _HeldView:
 
 
 class ReadViews:
-    """The views by revision, the one that was read last at the end."""
+    """The views of paged reads, by revision.
+
+    Each use takes a view out of the dict and puts it back, so the view that was read least recently comes first.
+    """
 
     def __init__(self) -> None:
         self._views: dict[int, _HeldView] = {}
@@ -54,7 +62,11 @@ class ReadViews:
         return revision in self._views
 
     def open(self, revision: int, records: RecordMap, overdue_ms: int = 0) -> None:
-        """Keep the present records for one more reader. It hides the keys that are due at `overdue_ms`."""
+        """Add a reader to the view of a revision.
+
+        If there is no such view yet, `records` must be at that revision, and are copied. The new view hides the keys
+        whose deadline is not after `overdue_ms`, as the store does now.
+        """
         view = self._views.pop(revision) if revision in self._views else _HeldView(view_of(records.copy(), overdue_ms))
         self._views[revision] = view
         view.readers += 1
@@ -88,6 +100,7 @@ class CallViews:
 
     def __init__(self) -> None:
         self._views: dict[int, tuple[int, _HeldView]] = {}
+        """For each reader, the revision of its view and the view."""
 
     def __len__(self) -> int:
         return len(self._views)

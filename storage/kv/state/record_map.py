@@ -3,10 +3,13 @@
 Its timers (timers.py) say which keys expire next. Each block also has a sorted array of its deadlines, so that reads
 can skip or count overdue keys (overdue.py) without unpacking the block.
 
-The base class (sorted_map.py) keeps its pairs in the list `_blocks`, with the lower bound of each block in `_firsts`.
-`_deadlines` runs parallel to those, so this class overrides each method that adds, splits or joins blocks. A record has
-a deadline if its first byte is IS_TIMED. A *cutoff* is the time up to which deadlines count as passed, and `step` is 1
-for rising keys and -1 for falling ones.
+The base class (sorted_map.py) keeps its pairs in the list `_blocks`, with the lower bound of each block in `_firsts`. A
+`number` is a position in those lists, and `_numbers_of` is the slice of them that a range touches. `_deadlines` runs
+parallel to both, so this class overrides each method that adds, splits or joins blocks.
+
+A record has a deadline if its first byte is IS_TIMED. A key is *overdue* if its deadline is not after the *cutoff*, and
+*live* otherwise. `step` is 1 for rising keys and -1 for falling ones. A *claim* is an item of a queue that a consumer
+has taken. Its deadline is usually in the log's time, and is stored as a number above all wall times.
 """
 
 from __future__ import annotations
@@ -31,7 +34,11 @@ _first_byte: Final = itemgetter(0)
 
 
 class RecordMap(SortedMap):
-    """Records by key. A write through `block_for` must keep the record's deadline."""
+    """Records by key.
+
+    The inherited `block_for` lets a caller write straight into a block. Such a write must keep the record's deadline,
+    because this class does not see it.
+    """
 
     PAGE_PAIRS = PAGE_RECORDS
     HAS_TIMERS = True
@@ -47,7 +54,7 @@ class RecordMap(SortedMap):
 
     @cached_property
     def timers(self) -> Timers:
-        """The keys that have a deadline, sorted by it."""
+        """The keys that have a deadline, sorted by it. They are made on first use, because most maps need none."""
         return Timers()
 
     def memory(self) -> int:
@@ -80,7 +87,8 @@ class RecordMap(SortedMap):
             super().exchange(removed, added)
             return
         super().exchange(removed, {})
-        # A split takes the deadlines of its halves from their records, so each deadline is noted before the next split.
+        # Some added records have a deadline, so they go in one by one. Any addition may split a block, and `_split`
+        # works out the halves' deadlines from their records. A deadline that was noted after that would count twice.
         for key, record in added.items():
             super().exchange({}, {key: record})
             self._change_deadline(key, 0, deadline_of(record))
@@ -95,13 +103,14 @@ class RecordMap(SortedMap):
         return made
 
     def claims_between(self, after_ms: int, until_ms: int) -> list[tuple[bytes, bytes]]:
-        """The claimed items whose deadline is a plain number in this range, and not yet in log time, with their
-        records.
+        """The claims whose deadline lies in this range and is not in log time yet, each with its record.
+
+        These are the claims of level 4, which have a wall time, or those of a backup, which have their time left.
         """
         return [(key, record) for key in self.timers.claims_between(after_ms, until_ms) if (record := self.get(key))]
 
     def for_backup(self, log_ms: int) -> Self:
-        """A copy in which each claim's deadline is the time that it has left."""
+        """A copy in which each claim's deadline is its time left, because log time means nothing to another cluster."""
         made = self.copy()
         for key in self.timers.claims():
             if record := self.get(key):
@@ -112,11 +121,15 @@ class RecordMap(SortedMap):
         """The blocks of a range that have a key which is not overdue at this time."""
         for number in range(len(self._blocks))[self._numbers_of(start, end)][::step]:
             block, deadlines = self._blocks[number], self._deadlines[number]
+            # Either some key has no deadline, or the latest deadline is still ahead.
             if len(deadlines) < block.count or (deadlines and deadlines[-1] > cutoff_ms):
                 yield block
 
     def live_border(self, start: bytes, end: bytes, offset: int, cutoff_ms: int, step: int) -> bytes:
-        """A bound in a range that comes after about `offset` keys which are not overdue, give or take two blocks."""
+        """A key that cuts a range after about `offset` live keys.
+
+        No block is unpacked, so the result is the edge of a block or of the range, and may be off by two blocks.
+        """
         for number in range(len(self._blocks))[self._numbers_of(start, end)][::step]:
             offset -= self._blocks[number].count - bisect_right(self._deadlines[number], cutoff_ms)
             if offset < 0:
@@ -127,6 +140,8 @@ class RecordMap(SortedMap):
         """How many keys of a range are overdue at this time. Only the first and the last block are scanned."""
         numbers = self._numbers_of(start, end)
         blocks = self._blocks[numbers]
+        # `counts` has the overdue keys of each whole block. The two outer blocks may reach beyond the range, so their
+        # records are read instead, unless they have no overdue key at all.
         counts = [*map(bisect_right, self._deadlines[numbers], repeat(cutoff_ms))]
         outer = (blocks[number] for number in {0, len(blocks) - 1} if blocks and counts[number])
         outer_records = (record for block in outer for run in block.runs(start, end, 1) for _, record in run)
@@ -147,10 +162,11 @@ class RecordMap(SortedMap):
             self.timers.finish_load()
 
     def _change_deadline(self, key: bytes, old: int, new: int) -> None:
+        """Replace a key's deadline in its block's array and in the timers. 0 stands for no deadline."""
         if old == new:
             return
         number = bisect_right(self._firsts, key) - 1
-        deadlines = self._deadlines[number] = self._deadlines[number][:]
+        deadlines = self._deadlines[number] = self._deadlines[number][:]  # Copies of the map share the old array.
         self.timed_count += bool(new) - bool(old)
         if old:
             del deadlines[bisect_left(deadlines, old)]

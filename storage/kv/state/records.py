@@ -1,7 +1,7 @@
 """The binary format of a key's value, revisions, lease and deadline.
 
-The store keeps one bytes object for a key, which the garbage collector never looks at.
-This record is a head and the value. The head has one of five forms, told apart by its first byte:
+The store keeps one bytes object for each key, because the garbage collector never looks at bytes. This *record* is a
+*head* followed by the value. The head has one of five forms, which are told apart by its first byte:
 
     first    8 bytes   revision: the key has version 1, so it was created at this revision
     short   13 bytes   0x80, revision, create_revision, version: without a lease, and while each fits into 32 bits
@@ -9,11 +9,12 @@ This record is a head and the value. The head has one of five forms, told apart 
     full    33 bytes   0x81, revision, create_revision, version, lease
     timed   41 bytes   0x83, the same and the deadline, in milliseconds (deadlines.py); from level 4 on
 
-The first form has no marker. Its revision is big-endian and at most REVISION_MAX, so its first byte is below 0x80. A
-key's *version* counts its puts since it was created.
+The form "first" is for a key's first put, and has no marker. Its revision is big-endian and at most REVISION_MAX, so
+its first byte is below 0x80. The other forms are little-endian. A timed head begins like a full one, so `_FULL` can
+read both. `revision` is that of the key's last change, and its *version* counts its puts since it was created.
 
-Level 1 (storage/levels.py) writes only the first form. So its data needs no rewrite, and all servers agree on the
-versions.
+Level 1 (storage/levels.py) had no versions, and writes the form "first" for every put. At later levels those records
+simply read as version 1, so they need no rewrite, and all servers agree on the versions.
 """
 
 from __future__ import annotations
@@ -50,7 +51,10 @@ first_head = _FIRST.pack
 
 
 def next_record(before: bytes | None, revision: int, value: bytes, lease: int = 0, *, wide: bool = False) -> bytes:
-    """A key's record after a put, which keeps its deadline. wide: whether that form may be used."""
+    """A key's record after a put. It keeps the deadline of `before`, but not its lease.
+
+    wide: whether the cluster's level allows the wide form.
+    """
     if before is None:
         if not lease:
             return first_head(revision) + value
@@ -72,7 +76,7 @@ def next_record(before: bytes | None, revision: int, value: bytes, lease: int = 
                 return _WIDE.pack(_IS_WIDE, revision, created, version + 1) + value
             return _SHORT.pack(_IS_SHORT, revision, created, version + 1) + value
         except error:
-            pass  # a number has more than 32 bits
+            pass  # `struct` has refused a number that is too large for its field, so use the full form.
     return _FULL.pack(_IS_FULL, revision, created, version + 1, lease) + value
 
 
@@ -102,12 +106,13 @@ def put_records(
     This is the hot path of a batch of puts. `block_for` gives the dict in which the map wants a key to be set, and
     `grew` afterwards tells the map by how much the values have grown.
     """
+    # The usual cases are a new key, and a key whose record already has the form that these revisions need.
     first_byte, form = (_IS_WIDE, _WIDE) if wide and revisions[0] > _SHORT_MAX else (_IS_SHORT, _SHORT)
     pack, unpack, block_for = form.pack, form.unpack_from, records.block_for
     olds, news = [], []
     block: dict[bytes, bytes] = {}
     for revision, key, value in zip(revisions, keys, values, strict=True):
-        # Keys that are written together are often neighbours: one that is in the last block needs no search.
+        # Keys that are written together are often neighbours, so try the last key's dict before searching the map.
         before = block.get(key) or (block := block_for(key)).get(key)
         if before is None:
             record = first_head(revision) + value
@@ -154,9 +159,10 @@ def is_lock(key: bytes, lease: int) -> bool:
 
 
 def is_whole(record: bytes) -> bool:
-    """Whether these bytes have a whole head."""
+    """Whether these bytes, which may come from a damaged file, begin with a complete head of a known form."""
     if record and record[0] <= _IS_WIDE:
         return len(record) >= _HEAD_BYTES[record[0]]
+    # Only the timed form is left. An unknown first byte has the deadline 0, and so fails too.
     return len(record) >= _TIMED.size and 0 < deadline_of(record) <= REVISION_MAX
 
 
@@ -181,7 +187,8 @@ def revision_of(record: bytes | None) -> int:
 
 def any_revision_between(records: Iterable[bytes], after: int, until: int) -> bool:
     """Whether the last change of one of these records was after one revision, and not after another."""
-    # Records of the first form sort by their revisions, and below all other forms, so the old ones need no decoding.
+    # Compared as bytes, records of the form "first" sort by their revisions, and below all other forms. So one
+    # comparison with the head of revision `after + 1` drops the old records of that form without decoding them.
     suspects = filter(first_head(max(0, after + 1)).__le__, records)
     return any(after < _READ_REVISION[record[0]](record)[0] <= until for record in suspects)
 

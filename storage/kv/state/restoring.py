@@ -1,16 +1,22 @@
-"""Which instances are being restored (storage/kv/tables/restores.py), as the keys under `RESTORES` say.
+"""Tells which instances of replicated classes are being restored. storage/kv/tables/restores.py does the restoring.
 
-Those keys are the whole state of a restore. So snapshots and backups need nothing else, and a cluster that is restored
-from such a backup completes the replacement.
+A client first uploads an instance's old state. The store then replaces the instance's rows in many steps, and the
+instance is a mixture of two states meanwhile, which no call may read or write.
+
+The whole state of a restore lies in ordinary keys under `replicated//~index/~restore/`. So snapshots and backups need
+nothing else, and a cluster that is restored from such a backup completes the replacement.
 
 A restore has three kinds of keys there:
 
-- Its *plan* says how far it has come. The instance is *being replaced* while the plan's phase is "rows" or "items".
-- Its *parts* hold the uploaded rows.
+- Its *plan* says how far it has come. The phases are "uploading", "rows", "items" and "done", and the instance is
+  *being replaced* during "rows" and "items".
+- Its *parts* hold the uploaded rows. Their keys include a random number, the `upload`, which the plan names.
 - Its *hold* stops the instance's commits for a few seconds before the replacement begins.
 
-Every commit asks for the restores, so the answer is cached. The cache lies in `Keyspace.indexes`, which sees each
-change of these keys and then resets it.
+Every commit asks for the restores, so the answer is cached. The cache lies in `Keyspace.indexes`, because that object
+is told of each change in an `~index/` folder anyway, and then resets the cache.
+
+An `instance` is the prefix of its keys, `replicated/CLASS/INSTANCE/`.
 """
 
 from __future__ import annotations
@@ -41,7 +47,7 @@ class Restores(NamedTuple):
     replacing: dict[bytes, RestorePlan]
     """The plan of each instance that is being replaced, by the instance's prefix."""
     closed: list[Span]
-    """The instances that take no commit, because they are held or being replaced."""
+    """The key ranges of the instances that take no commit, because they are held or being replaced."""
     abandoned: Span | None
     """A range of parts that no plan needs any more, for a step to remove; None if there are none."""
 
@@ -69,7 +75,11 @@ def parts_prefix(instance: bytes, upload: int) -> bytes:
 
 
 def restores_of(keys: Keyspace) -> Restores:
-    """The restores as of now. An overdue key counts until it is removed, because only a change renews the answer."""
+    """The restores as of now.
+
+    A plan or hold whose deadline has passed counts until its key is removed. The cache is reset only when a key
+    changes, so an answer that depended on the time could differ between servers.
+    """
     if keys.level < INSTANCE_RESTORE_LEVEL:
         return _NONE
     if keys.indexes.restores is None:
@@ -84,7 +94,8 @@ def _find_restores(keys: Keyspace) -> Restores:
     closed = [prefix_span(instance) for instance in (*replacing, *held) if instance]
     start, end = prefix_span(PARTS)
     needed = (parts_prefix(instance, plan.upload) for instance, plan in plans.items() if plan.phase != "done")
-    # Any part in a gap between the needed uploads is abandoned. The first such gap is enough for the next step.
+    # Any part in a gap between the needed uploads is abandoned. The first such gap is enough for the next step. The
+    # empty range `(end, end)` makes the loop also look at the gap after the last upload.
     for first, last in [*sorted(map(prefix_span, needed)), (end, end)]:
         if keys.records.count(start, first):
             return Restores(replacing, closed, (start, first))
@@ -104,14 +115,16 @@ def _plans_in(pairs: Iterable[tuple[bytes, bytes]]) -> dict[bytes, RestorePlan]:
 
 
 def mixed_at(keys: Keyspace, revision: int, view: View | None) -> list[Span]:
-    """The instances that were being replaced at a revision which the history knows, or of which this is the view.
+    """The key ranges of the instances that were being replaced at a revision, and that a fetch must not read.
 
-    A fetch must not read those, because they had rows of two states.
+    view: the records as of that revision. If it is None, the history must still know the revision.
     """
-    # A restore may have ended since that revision, so the present plans cannot tell.
+    # No restore has ended after the revision `restored_at`. For an earlier revision, the present plans may lack a
+    # restore that was under way then, so read the plans of that revision.
     if 0 < revision < keys.restored_at and keys.level >= INSTANCE_RESTORE_LEVEL:
         span = prefix_span(PLANS)
         plans = _plans_in(keys.page_pairs(span, revision) if view is None else view.pairs(*span))
         return [prefix_span(instance) for instance, plan in plans.items() if plan.is_replacing]
+    # No restore has ended since, so each that was under way then still is. `began` is the revision of its start.
     replacing = restores_of(keys).replacing
     return [prefix_span(instance) for instance, plan in replacing.items() if plan.began <= revision]

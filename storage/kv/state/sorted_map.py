@@ -4,21 +4,27 @@ The store's records, each index and the deadlines are such maps. The pairs are i
 their keys. A block keeps its *hot* pairs in a dict, and its *cold* pairs in compressed *pages* (pages.py). To *pack* a
 block is to move its hot pairs into pages.
 
-A view shares the blocks, and a shared block is copied before it changes. So memory grows only by the blocks that change
-while the view is in use. The map *owns* a block, and may change it in place, if the block has the map's `_epoch`.
+A *view* is what `copy`, `freeze` and `frozen_blocks` return. It shares the blocks, and a shared block is copied before
+it changes. So memory grows only by the blocks that change while the view is in use. The map *owns* a block, and may
+change it in place, if the block's `epoch` is the map's `_epoch`. To give up all blocks at once, the map takes a new
+one.
 
-A pair is hot once it is written. All maps of a process share one budget for hot pairs, and a map may keep as many bytes
-hot as the budget has left. Beyond that, a write packs the map's oldest hot blocks into pages. So a small map is never
-packed, a large one leaves room for the next, and no map touches another, which may belong to another thread.
+A pair is hot once it is written. A write to a cold pair leaves its page alone, and only marks the key as *stale* in the
+block. All maps of a process share one budget for hot pairs. A map's *share* is as many bytes as the budget has left, so
+a lone map gets half of the budget, and two busy maps get a third each. Beyond its share, a write packs the map's oldest
+hot blocks. So a small map is never packed, a large one leaves room for the next, and no map has to pack another, which
+may belong to another thread.
 
 Packing is most of the cost of a large, scattered change. Such a change may therefore overdraw the budget by a limited
 amount, and the server packs afterwards, between other work (`LargeChange`).
 
 Which pairs are hot, and where blocks and pages end, differs between servers. No result depends on it.
 
-A write to a cold pair leaves its page alone, and only marks the key as *stale* in the block. A map *pays for* the
-blocks in `_written`: their weight is its `_hot_bytes`, and `_charged` is as much of that as it has taken from the
-budget so far. A copy pays only for the blocks that it changes, until its original is gone.
+A block's *weight* is the memory of its hot pairs and deleted keys. A map *pays for* the blocks in `_written`, and the
+sum of their weights is its `_hot_bytes`. `_charged` is what the map has taken from the budget, and it catches up with
+`_hot_bytes` at the end of each write. A copy pays only for the blocks that it changes, until its original is gone.
+
+A block's `number` is its position in `_blocks`. It changes when an earlier block is split or joined.
 """
 
 from __future__ import annotations
@@ -47,8 +53,10 @@ OVERDRAFT_BYTES_MAX: Final = 8 << 20
 """How far maps that postpone packing may exceed the budget. It is half of the budget at most."""
 
 _TINY_BYTES: Final = 64
+"""A deleted value of at most this size wastes so little that its block is packed later than usual."""
 _SORTED_FROM: Final = 256
-"""So many keys are read in key order, because the cache of pages would not outlast another order."""
+"""`get_all` reads so many keys or more in key order. In another order, a page could drop out of the cache of unpacked
+pages before its next key is read."""
 _COUNT: Final = attrgetter("count")
 
 
@@ -63,7 +71,10 @@ class HotBudget:
     """What `withhold` has taken away."""
 
     def withhold(self, size: int) -> None:
-        """Make the budget so many bytes smaller than it was at first. The maps shrink as they are written to."""
+        """Make the budget so many bytes smaller than it was at first, because the server is short of memory.
+
+        Nothing is packed now. Each map shrinks as it is written to.
+        """
         if size != self.withheld:
             self.left += self.withheld - size
             self.withheld = size
@@ -82,9 +93,9 @@ class SortedMap:
     """The map. Not for use by several threads. A method that meets a damaged page raises DamagedPageError."""
 
     BLOCKS_SMALLER_BY = 1
-    """Smaller blocks make short ranges of hot pairs quicker."""
+    """A subclass can divide the size of its blocks without pages by this, to read short ranges of hot pairs quicker."""
     PAGE_PAIRS = maxsize
-    """Smaller pages make a read of one cold pair quicker, and take more memory."""
+    """About the most pairs in a page. Smaller pages make a read of one cold pair quicker, and take more memory."""
     budget = HOT_BUDGET
     is_postponing = False
     """Whether writes may overdraw the budget instead of packing. `LargeChange` sets it."""
@@ -94,6 +105,7 @@ class SortedMap:
     def __init__(self) -> None:
         self._budget = self.budget
         self._pairs_max = max(4, BLOCK_PAIRS_MAX // self.BLOCKS_SMALLER_BY)
+        """The most pairs in a block without pages."""
         self._count = self._size = 0
         self._blocks = [MapBlock()]
         self._firsts = [b""]
@@ -107,7 +119,7 @@ class SortedMap:
         self._page_bytes = self._page_content_bytes = 0
         """The memory of all pages, and the size of what is in them, stale pairs included."""
         self._original: weakref.ref[SortedMap] | None = None
-        """Of a copy: the map that pays for the shared blocks."""
+        """If this map is a copy, the map that it was copied from, which pays for the blocks that they share."""
 
     def __del__(self) -> None:
         if self._charged:
@@ -133,7 +145,9 @@ class SortedMap:
         It does not depend on which pairs are hot or stale just now, so it falls with each delete and has no spikes.
         """
         packed, content = self._page_bytes, self._page_content_bytes
-        if self._size <= content:  # The pages also hold stale pairs, which do not count.
+        # `packed / content` is how well the pages compress. If they hold more than the map's size, some of their
+        # pairs are stale, and only the map's size counts.
+        if self._size <= content:
             return self._size * packed // max(content, 1)
         unpacked = self._size - content
         if packed < content:
@@ -141,10 +155,10 @@ class SortedMap:
         return packed + unpacked
 
     def packing(self) -> tuple[float, float]:
-        """Two ratios by which storage/sizes.py divides `memory` among the tables.
+        """Two ratios by which storage/sizes.py divides `memory` among the tables. The cases are those of `memory`.
 
-        The first is the memory that counts for a byte which is not packed. The second is the number of such bytes for
-        each byte in the pages, or 0 if their count does not depend on how well the pages compress.
+        The first ratio is the memory that counts for a byte which is not packed. The second is the number of such bytes
+        for each byte in the pages, or 0 if their memory is not estimated from how well the pages compress.
         """
         packed, content = self._page_bytes, self._page_content_bytes
         if self._size <= content:
@@ -179,6 +193,7 @@ class SortedMap:
         return chain.from_iterable(self._runs(start, end, -1 if reverse else 1))
 
     def _runs(self, start: bytes, end: bytes, step: int) -> Iterator[Iterator[tuple[bytes, bytes]]]:
+        """The pairs of a range, in one iterator for each page or hot block. step: -1 for falling keys, else 1."""
         numbers = range(bisect_right(self._firsts, start) - 1, bisect_left(self._firsts, end))
         for block in map(self._blocks.__getitem__, numbers[::step]):
             if block.pages:
@@ -192,6 +207,7 @@ class SortedMap:
         """The values of a range in any order. This is quicker than `pairs`, which sorts and merges the keys."""
         blocks = self._blocks[self._numbers_of(start, end)]
         for block in blocks:
+            # Keys matter only where some pairs have to be left out, because they are stale or outside the range.
             if block.stale or block is blocks[0] or block is blocks[-1]:
                 yield [value for run in block.runs(start, end, 1) for _, value in run]
             else:
@@ -205,11 +221,15 @@ class SortedMap:
         return sum(map(_COUNT, blocks[1:-1])) + sum(block.count_between(start, end) for block in outer)
 
     def skip(self, start: bytes, end: bytes, offset: int, *, reverse: bool) -> tuple[bytes, bytes]:
-        """What is left of a range without its first `offset` pairs, or without its last ones. Two pages are read."""
+        """The range that is left without its first `offset` pairs or, with `reverse`, without its last ones.
+
+        Whole blocks are passed by their counts, so only two pages are read.
+        """
         numbers = range(len(self._blocks))[self._numbers_of(start, end)]
         if not numbers:
             return start, end
-        # Count from the edge of the first block instead of from the edge of the range.
+        # Count from the edge of the first block instead of from the edge of the range. A key's `rank` is the number of
+        # lower keys in its block, and `key_at` is the inverse.
         if reverse:
             numbers = numbers[::-1]
             outer = self._blocks[numbers[0]]
@@ -224,11 +244,15 @@ class SortedMap:
         block = self._blocks[numbers[len(passed) - 1]]
         left = offset - passed[-1]
         if reverse:
+            # The end of a range is excluded, and the very next key after any key is that key followed by NUL.
             return start, max(start, block.key_at(block.count - 1 - left) + b"\0")
         return min(end, block.key_at(left)), end
 
     def sample(self, start: bytes, end: bytes, places: int, each: int) -> dict[bytes, bytes]:
-        """About `places * each` pairs from all over a range, and its last pairs. They differ between servers."""
+        """About `places * each` pairs of a range, in short runs from all over it and from its end.
+
+        The runs begin at the bounds of blocks, so the sample differs between servers.
+        """
         starts = [start, *self._firsts[self._numbers_of(start, end)][1:]]
         starts = starts[:: 1 + len(starts) // places]
         count = places * each // (len(starts) + 1)
@@ -236,12 +260,18 @@ class SortedMap:
         return {key: value for run in runs for key, value in islice(run, count)}
 
     def keys_with(self, part: bytes, start: bytes = b"", most: int = maxsize) -> list[bytes]:
-        """In order, the first keys that contain these bytes. Unless they contain NOTED_PART, each page is unpacked."""
+        """In order, the first `most` keys from `start` on that contain these bytes.
+
+        Each page notes whether it has a key with "/~index/". A search for anything else has to unpack every page.
+        """
         blocks = self._blocks[bisect_right(self._firsts, start) - 1 :]
         return [*islice((key for block in blocks for key in block.keys_with(part) if key >= start), most)]
 
     def walk_blocks(self) -> Iterator[tuple[bytes, bytes, MapBlock]]:
-        """Each block with its bounds, of which the last is empty. A change meanwhile may make the walk miss pairs."""
+        """Each block with its lower and upper bound. The upper bound of the last block is b"".
+
+        The map may change during the walk, which finds each next block by its bound. The walk may then miss pairs.
+        """
         number = 0
         while number < len(self._blocks):
             end = self._firsts[number + 1] if number + 1 < len(self._firsts) else b""
@@ -263,9 +293,10 @@ class SortedMap:
         return before
 
     def block_for(self, key: bytes) -> dict[bytes, bytes]:
-        """The dict in which the caller must now set this key, before it calls `grew`.
+        """The first half of a put. Returns the dict in which the caller must now set this key, before it calls `grew`.
 
-        The dict has the key's old value, if there is one. So a new value is made of it with one search.
+        If the key has a value, the dict has it, even if it was cold. So a caller can make the new value from the old
+        one with a single search. A new key is counted already, which is why the caller must not leave it unset.
         """
         number = bisect_right(self._firsts, key) - 1
         block = self._blocks[number]
@@ -288,14 +319,19 @@ class SortedMap:
         return block.hot
 
     def grew(self, value_bytes: int) -> None:
-        """Note by how much the values have grown that were set through `block_for`. Its dicts are void from now on."""
+        """The second half of a put: note by how much the values have grown, and pack if the map is over its share.
+
+        Packing replaces blocks, so the caller must no longer use a dict from `block_for`. Other writes end with
+        `grew(0)`, only to settle with the budget.
+        """
         self._size += value_bytes
         self._hot_bytes += value_bytes
         if added := self._hot_bytes - self._charged:
             self._budget.left -= added
             self._charged = self._hot_bytes
             if self._hot_bytes > self._budget.left and not self._may_postpone():
-                # A write frees about twice what it has added, so none pays for a backlog.
+                # A write frees only about twice what it has added. So a map that is far over its share shrinks
+                # steadily, and no single write takes long.
                 self._cool(2 * added)
 
     def delete(self, key: bytes) -> bytes | None:
@@ -316,7 +352,7 @@ class SortedMap:
         block.count -= 1
         self._count -= 1
         self._size -= len(key) + len(before)
-        if key in block.stale:
+        if key in block.stale:  # A page still holds the deleted pair.
             block.deletes += 1
             self._hot_bytes += DELETED_BYTES
             self._pack_if_wasteful(number, len(before))
@@ -352,7 +388,7 @@ class SortedMap:
                     stale[key] = None
                     continue
                 self._hot_bytes -= len(key) + len(hot.pop(key)) + PAIR_BYTES
-                deletes -= key not in stale
+                deletes -= key not in stale  # A hot key is in a page only if it is stale there.
                 if block.order is not None:
                     del block.order[bisect_left(block.order, key)]
             block.count -= len(some)
@@ -364,6 +400,7 @@ class SortedMap:
         self._size -= sum(map(len, keys)) + sum(map(len, pairs.values()))
 
     def _add_blindly(self, pairs: Mapping[bytes, bytes]) -> None:
+        """Add pairs without looking for their keys in a page. Each round adds as many as fit into one block."""
         keys, at = sorted(pairs), 0
         while at < len(keys):
             number, end = self._own_next(keys, at)
@@ -371,6 +408,7 @@ class SortedMap:
             pairs_max = 2 * BLOCK_PAIRS_MAX if block.pages else self._pairs_max
             room = pairs_max - block.count
             if room <= 0:
+                # The next keys may belong to the other half, so this round adds only one.
                 block, room = self._split_for(number, keys[at]), 1
             some = keys[at : min(end, at + room)]
             for key in some:
@@ -384,7 +422,7 @@ class SortedMap:
         self._size += sum(map(len, keys)) + sum(map(len, pairs.values()))
 
     def _own_next(self, keys: list[bytes], at: int) -> tuple[int, int]:
-        """Own the block of one of some sorted keys; returns its number, and where its keys end among them."""
+        """Own the block of `keys[at]`. Returns its number, and the position of the first key beyond that block."""
         following = bisect_right(self._firsts, keys[at])
         if self._blocks[following - 1].epoch is not self._epoch:
             self._own(following - 1)
@@ -402,13 +440,16 @@ class SortedMap:
         return self._size - before
 
     def _is_above_all(self, key: bytes) -> bool:
+        """Whether a new block can begin with a key, because it is above the last block's bound and all its keys."""
         last = self._blocks[-1]
         cold = last.pages[-1].read()[0][-1] if last.pages else b""
         return key > self._firsts[-1] and key > max(chain(last.hot, [cold]))
 
     def _extend(self, pairs: Iterator[tuple[bytes, bytes]]) -> None:
+        """Add pairs that are in order and above all present keys, as whole new blocks."""
         while True:
-            # A map that has outgrown the budget packs at once, while the pairs are in the processor's cache.
+            # The oldest blocks are packed first, so pages there show that the map has outgrown its share. It then packs
+            # each new block at once, while the pairs are in the processor's cache.
             is_large = any(block.pages for block in self._blocks[:2])
             block_pairs = BLOCK_PAIRS_MAX if is_large else self._pairs_max
             hot = dict(islice(pairs, block_pairs))
@@ -419,6 +460,7 @@ class SortedMap:
             self.grew(0)
 
     def _append(self, block: MapBlock, pairs: dict[bytes, bytes]) -> None:
+        """Add a block at the end. pairs: its content, so that a packed block need not be unpacked to measure it."""
         self._add_block(next(iter(pairs)), block)
         self._size += weight_of(pairs) - PAIR_BYTES * len(pairs)
 
@@ -440,8 +482,9 @@ class SortedMap:
 
     def changed_since(self, copy: SortedMap) -> set[bytes]:
         """The keys in which the map differs from an earlier `copy` of it. Pages that they share are not read."""
-        # A pair that is in both maps cancels out of each symmetric difference. Those that remain have changed, or have
-        # only moved between a dict and a page.
+        # Only the blocks and pages that the maps do not share can differ. What both maps have there cancels out of each
+        # symmetric difference. What remains has changed, or has only moved between a dict and a page, so the last line
+        # compares the values.
         moved: set[tuple[bytes, bytes]] = set()
         stale: set[bytes] = set()
         now, then = {*self._blocks}, {*copy._blocks}
@@ -465,6 +508,7 @@ class SortedMap:
         """Fill a new map with the `frozen_blocks` of one of this size. Hot pairs stay hot while the budget lasts."""
         self._blocks, self._firsts, self._size = [], [], size
         for first, block in blocks:
+            # While it loads, a map may take four times what the budget has left, which is more than its usual share.
             has_room = block.weight() <= max(0, self._budget.left - self._hot_bytes // 4)
             self._add_block(first, block if has_room else block.packed(self.PAGE_PAIRS))
             self._charge()
@@ -504,7 +548,8 @@ class SortedMap:
         else:
             hot = self._blocks[number].hot
             keys = sorted([*hot, new])
-            # Keys that come in order leave full blocks behind them.
+            # The last block gives up only its highest key. So keys that come in order leave full blocks behind them,
+            # and not half empty ones.
             half = len(hot) if number == len(self._blocks) - 1 else len(hot) // 2
             parts = ({key: hot[key] for key in part if key != new} for part in (keys[:half], keys[half:]))
             border, halves = keys[half], [MapBlock(len(part), part, epoch=self._epoch) for part in parts]
@@ -513,7 +558,11 @@ class SortedMap:
         self._firsts.insert(number + 1, border)
 
     def _join_if_small(self, number: int) -> None:
-        """Join a block with the one before it, or the first block with the second, if they have few pairs."""
+        """Join a block with the one before it, or the first block with the second.
+
+        That happens if the block is empty, or if both together fill at most three quarters of a block. The spare
+        quarter keeps the next few puts from splitting them again.
+        """
         both = self._blocks[max(number - 1, 0) : max(number + 1, 2)]
         if len(both) == 2 and (not self._blocks[number].count or sum(map(_COUNT, both)) <= 3 * self._pairs_max // 4):
             self._join(max(number - 1, 0))
@@ -534,11 +583,14 @@ class SortedMap:
         self._blocks[number] = packed
 
     def _pack_if_wasteful(self, number: int, deleted_bytes: int) -> None:
-        """Free the memory of deleted pairs, even if the budget has room. deleted_bytes: the size of the last value.
+        """Pack a block whose pages hold many deleted pairs, even if the budget has room.
 
-        Tiny values may stay until about half of a block is deleted, and others until about a tenth is. A few large
-        values among small pairs reach that tenth by their bytes. The share differs from block to block, because random
-        deletes would otherwise bring all blocks to it at the same time.
+        deleted_bytes: the size of the value that was just deleted, which is taken as typical of the block's deletes.
+
+        Tiny values may stay until about half of a block is deleted, ordinary ones until about a tenth is, and a large
+        value not at all. The second comparison applies the same share to bytes, for a few long values among many short
+        ones. The factor from 8 to 15 makes the share differ from block to block, because random deletes would otherwise
+        have all blocks packed at the same time.
         """
         block = self._blocks[number]
         if deleted_bytes <= _TINY_BYTES:
@@ -552,12 +604,14 @@ class SortedMap:
             self._pack(number)
 
     def _take_cold(self, block: MapBlock, key: bytes) -> bytes | None:
+        """Call `MapBlock.take_cold`, and update the totals of the pages if that has dropped a page."""
         pages, value = block.pages, block.take_cold(key)
         if block.pages is not pages:
             self._count_pages(pages, block.pages)
         return value
 
     def _count_pages(self, old: Iterable[CompressedPage], new: Iterable[CompressedPage]) -> None:
+        """Update the totals of the pages after a block's pages were replaced. A page that stays changes nothing."""
         before = {*old}
         for page in before.symmetric_difference(new):
             sign = -1 if page in before else 1
@@ -589,12 +643,13 @@ class SortedMap:
         """Pack the block that has had changes for the longest time."""
         number = bisect_left(self._firsts, next(iter(self._written)))
         block = self._blocks[number]
-        if not (block.hot or block.deletes):
+        if not (block.hot or block.deletes):  # The block has nothing to pack any more.
             self._release(number)
             block.epoch = None  # The next write then goes through `_own`, which pays for the block again.
             return
         self._pack(number)
-        # A block with pages may be larger, so join it with the block before if that is packed too.
+        # A block with pages may hold twice BLOCK_PAIRS_MAX. So join it with the block before, if that is packed too and
+        # both fill at most three quarters of that size.
         lower = self._blocks[number - 1]
         if number and not (lower.hot or lower.deletes) and lower.count + block.count <= 3 * BLOCK_PAIRS_MAX // 2:
             self._join(number - 1)
@@ -630,6 +685,7 @@ class LargeChange:
 
     def __init__(self) -> None:
         self._maps: dict[int, weakref.ref[SortedMap]] = {}
+        """The maps that are over their share, by `id`. The references are weak, so that a dropped index is freed."""
 
     @property
     def has_work(self) -> bool:
@@ -638,7 +694,7 @@ class LargeChange:
 
     @contextmanager
     def of(self, changed: SortedMap) -> Iterator[None]:
-        """Let the writes to a map overdraw the budget, until the end of the block."""
+        """Let the writes to a map overdraw the budget, until the end of the `with` statement."""
         changed.is_postponing = True
         try:
             yield
@@ -649,12 +705,12 @@ class LargeChange:
 
     def pack_some(self) -> None:
         """Pack one block. The maps take turns, because the share of each depends on the others."""
-        number = next(iter(self._maps))
-        reference = self._maps.pop(number)
+        map_id = next(iter(self._maps))
+        reference = self._maps.pop(map_id)
         changed = reference()
         if changed is not None and changed.is_over_its_share:
             changed.pack_oldest()
-            self._maps[number] = reference
+            self._maps[map_id] = reference  # It goes to the end of the line.
 
 
 class HotMap(SortedMap):

@@ -1,8 +1,13 @@
 """Sorts millions of pairs in short steps and little memory: an external merge sort, whose runs are compressed.
 
 The build of an index uses it (indexes.py), because the rows yield their entries in no useful order. A sorted map takes
-pairs in order quickly, but in any other order it would unpack and pack a page for each. The sorter cuts its input into
-*runs*, sorts each run, and then merges them. Writes that come meanwhile are kept aside, and are laid over the output.
+pairs in order quickly, but in any other order it would unpack and compress a page for each. A sorter has two phases:
+
+1. `add` collects keys. Each RUN_BYTES of them are sorted and compressed, and form a *run*.
+2. `take` merges the runs, and returns the next few pairs in order. `next_key` says how far it has come.
+
+The table is written to meanwhile. In both phases, `change` keeps such a write aside, and `take` lays it over the
+output.
 
 Bare keys sort and pack much quicker than pairs, so only the values that differ from the usual one are kept.
 """
@@ -21,9 +26,10 @@ from zstandard import ZstdCompressor, ZstdDecompressor
 from storage.kv.state.sorted_map import SortedMap
 
 RUN_BYTES = 1 << 20
-"""A run is sorted in one call, which stops the server's loop."""
+"""The size of a run. It is small because a run is sorted in one call, which blocks the server's event loop."""
 
 _PAIR_BYTES: Final = 32
+"""What a key counts towards RUN_BYTES beside its length."""
 _CHUNK_PAIRS: Final = 128
 """A merge holds so many pairs of each run unpacked."""
 _END: Final = b"\xff"
@@ -33,9 +39,11 @@ _decode_chunk: Final = Decoder(tuple[list[bytes], dict[bytes, bytes]]).decode
 
 
 class _SortedRun:
-    """Sorted keys: the next few in `head`, and the others in compressed chunks, each freed as it is read.
+    """Sorted keys: the next few are in `head`, and the others in compressed chunks, each of which is freed when read.
 
-    A chunk takes the values of its keys out of `values`, and puts them back when it becomes the head.
+    values: the sorter's dict of unusual values, which all runs share. A chunk takes the values of its keys out of that
+    dict to compress them too, and puts them back when it becomes the head.
+    first: how many keys the first head has.
     """
 
     def __init__(self, keys: list[bytes], values: dict[bytes, bytes], first: int) -> None:
@@ -58,6 +66,7 @@ class _SortedRun:
         return head
 
     def take_below(self, key: bytes) -> list[bytes]:
+        """Take the head's keys below this key. The head must end at or above the key, so it never gets empty."""
         taken = self.head[: bisect_left(self.head, key)]
         del self.head[: len(taken)]
         return taken
@@ -78,7 +87,7 @@ class Sorter:
         self._unsorted: list[bytes] = []
         self._unsorted_bytes = 0
         self._runs: list[tuple[bytes, _SortedRun]] = []
-        """A heap of the runs, by the last key of each run's head."""
+        """A heap of the runs, by the last key of each run's head. The run on top needs its next chunk first."""
         self._ahead: list[bytes] = []
         """The keys that are merged, but not taken yet."""
         self._changes = SortedMap()
@@ -98,15 +107,17 @@ class Sorter:
             self._end_run()
 
     def change(self, key: bytes, value: bytes | None) -> None:
-        """Set or remove a key from `next_key` on."""
+        """Set a key, or remove it if the value is None. The key must not be below `next_key`."""
         self._changes.put(key, value or b"")
 
     def take(self, count: int) -> tuple[list[bytes], list[bytes]]:
         """The next `count` keys or so, with their values. Fewer may come, because some may have been removed."""
-        # The last keys become a run too. If there is no other run, they are only sorted, by the next statement.
+        # The keys that were added last become a run too. But if there is no run at all, they are all the keys, and go
+        # straight to `_ahead` without being compressed. In later calls, `_sorted` returns nothing.
         if self._runs and self._unsorted:
             self._end_run()
         self._ahead += self._sorted()
+        # Both sources have to give one key more than `count` if they can, because that key may become `next_key`.
         while self._runs and len(self._ahead) <= count:
             self._ahead += self._merge(count)
         changes = dict(islice(self._changes.pairs(self.next_key, _END), count + 1))
@@ -131,7 +142,8 @@ class Sorter:
     def _merge(self, count: int) -> list[bytes]:
         """About so many next keys of the runs. One sort of their pieces is much quicker than `heapq.merge`."""
         keys, last, unpacker = list[bytes](), b"", ZstdDecompressor()
-        # Take the heads that end first. Every other key below `last` is then in the head of some run.
+        # Take the whole heads that end first, and let `last` be the highest of their keys. Every other run's head ends
+        # at or above `last`. So no chunk has a lower key, and `take_below` finds all that are missing.
         for _ in range(1 + count // _CHUNK_PAIRS):
             if self._runs:
                 last, run = heappop(self._runs)
@@ -144,6 +156,7 @@ class Sorter:
         return keys
 
     def _sorted(self) -> list[bytes]:
+        """Take all keys out of `_unsorted`, and return them in order."""
         keys, self._unsorted, self._unsorted_bytes = self._unsorted, [], 0
         keys.sort()
         return keys

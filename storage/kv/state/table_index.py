@@ -1,15 +1,19 @@
 """One index of one table: which entries a row has in it, and how they change. indexes.py keeps all indexes.
 
-An index is a sorted map from *sort keys* to *stubs*. A sort key is a row's entry followed by the row's name, such as
-`sOslo#ann` for the row `ann` in an index on `city`. A stub holds only the row's deadline, so that a read can skip the
-entries of overdue rows without looking the rows up.
+An index is a sorted map from *sort keys* to *stubs*. A row's *entry* is its indexed values as text, each ending in "#".
+A sort key is an entry followed by the row's name, such as `sOslo#ann` for the row `ann` in an index on `city`, where
+"s" marks a string. A stub holds only the row's deadline, so that a read can skip the entries of expired rows without
+looking the rows up. Most rows have no deadline, and share the stub LASTING.
 
-While an index is being built, its entries come from a `Sorter` in rising order. A write changes the entries below the
-sorter's position directly, and passes the others to the sorter.
+A row has one entry, or none if its value cannot be indexed. If the definition `has_list`, the index is on the items of
+a list field, and the row has an entry for each different item.
 
-A build has two kinds of progress. The *cursor* moves through the table alike on every server, and the index is ready
-when it reaches the end. Meanwhile, each server reads the rows into its sorter and merges them at its own pace. A *tree*
-is a row's decoded JSON, and the *table* is given by the prefix of its rows.
+A build has two kinds of progress. The *cursor* moves through the table alike on every server, and the index is *ready*
+when the cursor reaches the end. Meanwhile, each server does the real work at its own pace. It reads all rows into a
+`Sorter`, and then merges them into the entries in rising order. During that merge, a write changes the entries below
+the sorter's position directly, and passes the others to the sorter.
+
+A *tree* is a row's decoded JSON. An index's `table` is the prefix of its rows, and its `key` holds its definition.
 """
 
 from __future__ import annotations
@@ -31,9 +35,9 @@ from storage.kv.state.records import IS_TIMED, value_of
 from storage.kv.state.sorter import Sorter
 
 ROW_BYTES: Final = 512
-"""A step counts a large row as one more for each so many bytes."""
+"""A large row takes longer to decode, so it counts as one more row for each so many bytes."""
 INDEX_WORK: Final = 32
-"""The work of building an index without rows (indexes.py)."""
+"""The fixed work of a build, even for an empty table. The unit is the work of merging one entry."""
 
 
 class DecodedRows(NamedTuple):
@@ -67,10 +71,10 @@ class TableIndex(Struct, eq=False, gc=False):
     unread: bytes | None = None
     """The rows from this key on have yet to get to the sorter; None if there are none."""
     sorter: Sorter | None = None
-    """None once the entries are whole."""
+    """None once all entries are merged, which may be before the cursor has reached the end."""
     owed_rows: int = 0
-    """How many rows were written since the last step. Each adds work, or leaves the cursor fewer steps in which to do
-    the work, so the next step does more."""
+    """How many rows were written since the last step. The next step does that much more work, so that the work still
+    ends with the cursor: a new row adds work, and a deleted row makes the cursor arrive sooner."""
     size: int = 0
     """What the entries count towards the quota."""
 
@@ -84,7 +88,7 @@ class TableIndex(Struct, eq=False, gc=False):
         return self.maps.to_change(self.key) if self.built is None else self.built
 
     def sort_keys_of(self, key: bytes, tree: object) -> list[bytes]:
-        """Where a decoded row is in the entries, in order."""
+        """The sort keys of a decoded row, in order. key: the row's key in the store."""
         name = key[len(self.table) :]
         if self.definition.has_list:
             return [entry.encode() + name for entry in self.definition.entries_of_tree(tree) or ()]
@@ -103,7 +107,7 @@ class TableIndex(Struct, eq=False, gc=False):
         return min(self.definition.list_length(tree_of(value)), ROW_ITEMS_MAX) if self.definition.has_list else 0
 
     def weight(self, record: bytes | None) -> int:
-        """As how many small rows a build counts a record."""
+        """How many small rows a record counts as: one for each indexed item but at least one, and more for its size."""
         items = self.items_in(value_of(record)) if record and self.definition.has_list else 0
         return (items or 1) + len(record or b"") // ROW_BYTES
 
@@ -132,12 +136,17 @@ class TableIndex(Struct, eq=False, gc=False):
         return dict.fromkeys(sort_keys, LASTING) | stubs
 
     def exchange(self, old: dict[bytes, bytes], new: dict[bytes, bytes]) -> None:
-        """Replace the entries that some rows had by those that they have now."""
+        """Replace the entries that some rows had by those that they have now. Both dicts map sort keys to stubs.
+
+        The caller must not use the dicts afterwards, because this may remove items from them.
+        """
         if old and not old.keys().isdisjoint(new):
             unchanged = {sort_key for sort_key, _ in old.items() & new.items()}
             old = {key: stub for key, stub in old.items() if key not in unchanged}
             new = {key: stub for key, stub in new.items() if key not in unchanged}
-        if self.sorter:  # The build has not merged these sort keys yet.
+        if self.sorter:
+            # The sort keys from `next_key` on are not merged yet, so their changes go to the sorter instead. None
+            # tells the sorter that a sort key is gone.
             for sort_key in [key for key in old | new if key >= self.sorter.next_key]:
                 old.pop(sort_key, None)
                 self.sorter.change(sort_key, new.pop(sort_key, None))
@@ -147,7 +156,10 @@ class TableIndex(Struct, eq=False, gc=False):
             self.size = entries.charged_bytes
 
     def merge(self, count: int) -> int:
-        """Move about so many entries out of the sorter; returns the work done."""
+        """Move about so many entries out of the sorter, and return the work done.
+
+        The last call drops the sorter, and counts the entries that were really left, plus INDEX_WORK.
+        """
         assert self.sorter, "a whole index has nothing to merge"
         sort_keys, stubs = self.sorter.take(count)
         if sort_keys:

@@ -2,8 +2,12 @@
 
 The timers follow from the records alone, so every server expires the same keys in the same order.
 
-A *waiting item* is a delayed or claimed item, which returns to its queue at its deadline. Any other key is deleted. A
-deadline from LOG_TIME_BASE on belongs to a claim, and is that constant plus the log's time. Lower ones are wall times.
+A *waiting item* is an item of a queue that is delayed, or *claimed* by a consumer. At its deadline it returns to its
+queue, whereas any other key is deleted.
+
+There are two clocks. Most deadlines are a *wall time*, which is the time of day. From level 5 on, a claim ends by the
+*log's time* instead, which stands still during an outage. Its deadline is stored as LOG_TIME_BASE plus that time, and
+so is above every wall time.
 """
 
 from __future__ import annotations
@@ -18,7 +22,11 @@ from storage.levels import QUEUE_TURNS_LEVEL
 
 
 class Timers:
-    """Three sorted sets of timers. A timer is a deadline in big-endian bytes, followed by its key."""
+    """Three sorted sets of timers, each a sorted map with empty values.
+
+    A timer is a deadline in big-endian bytes followed by its key, so timers sort by their deadlines. `_timer(t + 1)`
+    without a key is the end of the range of all timers that are due at the time t.
+    """
 
     def __init__(self) -> None:
         self._waiting_items = SortedMap()
@@ -28,7 +36,7 @@ class Timers:
         self._claims = SortedMap()
         """By log time: claims from level 5 on."""
         self._queues = QueueTimers()
-        """The timers of `_waiting_items` again, by queue."""
+        """The timers of `_waiting_items` again, sorted by queue, so that the queues can take turns in a step."""
         self.claim_count = 0
         """The number of claims in log time."""
 
@@ -36,8 +44,9 @@ class Timers:
         self._first_claim_deadline = 0
         """The first deadline in `_claims`, or 0 if it has to be looked up."""
         self._next_deadline: int | None = None
+        """The last result of `next_deadline`."""
         self._next_after_ms: int | None = None
-        """The wall time for which `_next_deadline` holds; None if it has to be looked up."""
+        """The argument for which `_next_deadline` holds; None if that result has to be looked up again."""
 
     def reschedule(self, key: bytes, old: int, new: int) -> None:
         """Move a key from one deadline to another; 0 stands for none."""
@@ -52,7 +61,7 @@ class Timers:
             if timers is self._waiting_items:
                 self._queues.add(timer)
 
-        # The rest keeps the cached deadlines right.
+        # The rest keeps the count and the two caches right. If the old deadline was the cached one, forget that.
         if old >= LOG_TIME_BASE:
             self.claim_count -= 1
             if old == self._first_claim_deadline:
@@ -60,6 +69,8 @@ class Timers:
         elif old == self._next_deadline:
             self._next_after_ms = None
 
+        # A claim that ends before the cached one resets that cache. A wall time between the cached argument and the
+        # cached result, or any later wall time if there was no result, becomes the new result.
         if new >= LOG_TIME_BASE:
             self.claim_count += 1
             if new < self._first_claim_deadline:
@@ -83,7 +94,11 @@ class Timers:
         return self._next_deadline
 
     def due(self, wall_ms: int, most: int, level: int = 1) -> list[bytes]:
-        """The keys that a step ends at this level. Items come first, so that many expiring keys do not delay a job."""
+        """At most `most` keys that are due, in the order in which a step ends them.
+
+        Items come first, so that many expiring keys do not delay a job. From QUEUE_TURNS_LEVEL on, the queues take
+        turns, so that the backlog of one queue does not delay the others.
+        """
         end = _timer(wall_ms + 1)
         if level >= QUEUE_TURNS_LEVEL:
             items = [timer[DEADLINE_BYTES:] for timer in islice(self._queues.in_turns(end, most), most)]
@@ -96,7 +111,7 @@ class Timers:
         return _keys(islice(self._expiring_keys.pairs(b"", _timer(wall_ms + 1)), most))
 
     def has_item_between(self, after_ms: int, until_ms: int) -> bool:
-        """Whether a waiting item has its deadline in this range."""
+        """Whether a waiting item has a deadline after `after_ms`, and not after `until_ms`."""
         first = _first_deadline(self._waiting_items, after_ms)
         return first is not None and first <= until_ms
 
@@ -137,7 +152,7 @@ class Timers:
         return sum(timers.memory() for timers in self.sets()) + self._queues.memory()
 
     def sets_with_overhead(self) -> list[tuple[SortedMap, float]]:
-        """Each set, and what `memory` counts for each of its timers outside of the set."""
+        """Each set, with the bytes that each of its timers takes elsewhere, as a waiting item does in `_queues`."""
         by_queue = self._queues.memory() / max(len(self._waiting_items), 1)
         return [(self._waiting_items, by_queue), (self._expiring_keys, 0), (self._claims, 0)]
 

@@ -1,12 +1,21 @@
 """Finds classes, instances, fields and queues among the keys, for the status page and the metrics.
 
-Servers know no classes. All of this follows from the layout of keys (storage/kv/messages/layout.py,
-storage/kv/state/claims.py). A field's keys are counted and skipped as a range, and an answer ends after a bounded
-amount of work.
+Servers know no classes, so all of this follows from the layout of the keys under `replicated/CLASS/INSTANCE/`:
+
+    FIELD                     a plain field
+    FIELD/KEY                 a table's row, or a queue's ready item; only the form of KEY tells which
+    ~queue/FIELD/STATE/REST   an item that is delayed, claimed or failed (dead-lettered), or its error
+    ~… and .keys/…            Quorate's other keys, which no answer lists as fields
+
+A table may have millions of rows. So a walk reads the first key of a field, counts the others as a range, and skips
+them. An answer also ends after a bounded amount of work, and its `next` then says where to go on.
 
 `browse` answers with one page of names (classes or instances), of fields, of queues, or of rows. A *group* is a line of
 such a page, which stands for all keys with one prefix. A queue has a group for each state of its items. A *stray* key
-lies under the prefix, but fits no part of the layout.
+lies under the prefix, but fits no part of the layout. Keys to which the client has no right count as absent.
+
+A job can have a *key*, which shows as a *tag* in its item's name. A new job replaces the waiting job with that key, and
+is *blocked* while another job with that key runs. A blocked job is stored as a delayed item.
 """
 
 from __future__ import annotations
@@ -35,16 +44,20 @@ PREVIEW_BYTES: Final = 400
 _STEPS_MAX: Final = 1_000
 """The most groups and stray keys that one answer passes."""
 _SEARCHES_MAX: Final = 2 * PAGE + 8
-"""The searches in the store that one answer may make, of about 50 microseconds each."""
+"""The searches in the store that one answer may make, of about 50 microseconds each. A group can need two: one to find
+its first key, and one to count its keys."""
 _WINDOW: Final = 256
 """The keys that one search brings. Small fields and instances that follow each other need no search of their own."""
 _BLOCKED_MAX: Final = 32
 """How many blocked jobs of a queue are asked for their age."""
 
 _SIDE: Final = QUEUES.removesuffix("/").encode()
+"""The folder `~queue`, which has the items that are not ready."""
 _STATES: Final[dict[bytes, Kind]] = {b"delayed": "delayed", b"claimed": "claimed", b"failed": "failed"}
 QUEUE_ITEM: Final = re.compile(rb"000[0-9]{21}(%s)?(~failures=[0-9]+)?(~lost)?\Z" % TAG_PATTERN.encode())
-"""How the key of a queue's item ends (`appended_key`). No revision has over 16 digits, and an int key has 20 in all."""
+"""How the key of a queue's item ends: with a revision of 19 digits and a position of 5, and then with optional marks.
+No revision has over 16 digits, so the first three are zeros. A table's int key has only 20 digits, and does not match.
+"""
 
 
 def browse(keys: Keyspace, query: Browse) -> Catalog | Failed:
@@ -77,6 +90,7 @@ class _PermittedKeys:
         self.searches = 0
         self.allowed: list[Span] = []
         """The ranges that the client has a right to, in order and without overlaps."""
+        # The ranges of two prefixes overlap only if one contains the other. The inner one can then be left out.
         for start, end in sorted(prefix_span(key_bytes(prefix)) for prefix in query.within):
             if not self.allowed or start >= self.allowed[-1][1]:
                 self.allowed.append((start, end))
@@ -92,7 +106,11 @@ class _PermittedKeys:
         return chain.from_iterable(self._search(span, reverse=reverse) for span in spans)
 
     def walk(self, start: bytes, answer: Catalog) -> Iterator[tuple[bytes, bytes]]:
-        """The keys from `start` on, but for those that `skip` passes. Sets `next` if it has to end early."""
+        """The keys from `start` on, without those that the caller has had `skip` pass.
+
+        If the work reaches its limit, the walk ends early and sets `answer.next`. It always yields at least one key
+        that is there, so a client that asks again makes progress.
+        """
         self._place, steps = start, 0
         while pair := self._first(self._place):
             if steps == _STEPS_MAX or (steps and self.searches > _SEARCHES_MAX):
@@ -108,6 +126,8 @@ class _PermittedKeys:
 
     def _first(self, start: bytes) -> tuple[bytes, bytes] | None:
         """The first permitted pair from a key on. It fetches a new window if the present one cannot tell."""
+        # The window can tell if it begins early enough, and either has a key from `start` on or reaches to the end. The
+        # tuple `(start,)` sorts just before the pair with that key.
         at = bisect_left(self._window, (start,))
         if not (self._covered[0] <= start and (at < len(self._window) or self._covered[1] == self.end)):
             self._window, at = [*islice(self.pairs(start, self.end), _WINDOW)], 0
@@ -131,6 +151,7 @@ class _PermittedKeys:
         return self.keys.pairs(span, reverse=reverse)
 
     def _spans(self, start: bytes, end: bytes) -> list[Span]:
+        """The parts of a range that lie under the query's prefix, and to which the client has a right."""
         start, end = max(start, self.start), min(end, self.end)
         clipped = [(max(start, low), min(end, high)) for low, high in self.allowed]
         return [(low, high) for low, high in clipped if low < high]
@@ -138,6 +159,7 @@ class _PermittedKeys:
 
 def _add_names(answer: Catalog, view: _PermittedKeys, start: bytes) -> None:
     """Add a page of the classes or instances under the prefix, each with its number of keys."""
+    # There is a previous page if any key lies before this one. A client asks for it with `reverse` and this start.
     if next(view.pairs(view.start, start, reverse=True), None):
         answer.previous = key_text(start)
     for key, _ in view.walk(start, answer):
@@ -147,14 +169,18 @@ def _add_names(answer: Catalog, view: _PermittedKeys, start: bytes) -> None:
         prefix = _named(view, key)
         if prefix.endswith(b"//"):  # The empty name holds restores, or the rules of a class.
             view.skip(prefix)
-        # The counters of `Table.add` outlive their instance, so only another key shows that the instance exists.
+        # A prefix with three slashes is an instance. Its counters for `Table.add`, under `.keys/`, sort first and
+        # outlive the instance. So the walk passes them, and only another key shows that the instance exists.
         elif prefix and not (prefix.count(b"/") == 3 and key.startswith(prefix + b".keys/")):
             answer.groups.append(CatalogGroup(key_text(prefix), "name", view.count(*prefix_span(prefix))))
             view.skip(prefix)
 
 
 def _names_before(view: _PermittedKeys, end: bytes) -> bytes:
-    """Where the page of names begins that ends before a key."""
+    """The first key of the page of names that ends before a key; b"" if that is the first page.
+
+    It goes back one name at a time. An empty `end` asks for the last page.
+    """
     end = end or view.end
     for _ in range(PAGE):
         pair = next(view.pairs(view.start, end, reverse=True), None)
@@ -168,7 +194,7 @@ def _names_before(view: _PermittedKeys, end: bytes) -> bytes:
 
 
 def _named(view: _PermittedKeys, key: bytes) -> bytes:
-    """The prefix of a key's class or instance; empty for a stray key."""
+    """The prefix of a key's class or instance, one segment longer than the query's prefix; empty for a stray key."""
     return key[: key.find(b"/", len(view.start)) + 1]
 
 
@@ -178,6 +204,7 @@ def _add_fields(answer: Catalog, view: _PermittedKeys, start: bytes, *, only_que
         # replicated/CLASS/INSTANCE/FIELD/KEY
         parts = key.split(b"/", 4)
         if len(parts) < 5:
+            # Four parts make a plain field, unless the name begins with "~" as Quorate's own keys do.
             if len(parts) == 4 and not (only_queues or parts[3].startswith(b"~")):
                 answer.groups.append(CatalogGroup(key_text(key), "value", 1, _row(view, key, record)))
             continue
@@ -190,14 +217,15 @@ def _add_fields(answer: Catalog, view: _PermittedKeys, start: bytes, *, only_que
             field, state, rest = side
             field_prefix = b"/".join([*parts[:3], field, b""])
             group_prefix = key.removesuffix(rest)
-            kind = _STATES.get(state)
+            kind = _STATES.get(state)  # None for the other folders of a queue, which are skipped
         else:
             field_prefix = group_prefix = key.removesuffix(parts[4])
             kind = _kind_of_field(folder, parts[4], only_queues=only_queues)
         if kind:
             first = _first_row(view, kind, field_prefix, (key, record), only_queues=only_queues)
             span = prefix_span(group_prefix)
-            # An item that has failed before says so in its key. Only the keys in the window are counted, which is free.
+            # An item that has failed before says so in its key. Only the keys that the walk has fetched anyway are
+            # looked at, so `retried` is a lower bound.
             items = view.at_hand(*span) if only_queues and kind != "failed" else ()
             retried = sum(item.find(b"~failures=", len(group_prefix)) >= 0 for item, _ in items)
             answer.groups.append(CatalogGroup(key_text(field_prefix), kind, view.count(*span), first, retried))
@@ -216,7 +244,11 @@ def _kind_of_field(field: bytes, first_row: bytes, *, only_queues: bool) -> Kind
 def _first_row(
     view: _PermittedKeys, kind: Kind, field_prefix: bytes, first_pair: tuple[bytes, bytes], *, only_queues: bool
 ) -> CatalogRow | None:
-    """The row that stands for a group: a sample of a table, or the job that has waited longest."""
+    """The row that stands for a group, or None if the group has none.
+
+    That is the first row of a table, or the first ready item. In a page of queues, the rows come without values, and
+    the delayed items are represented by the blocked job that has waited longest.
+    """
     if kind == "delayed" and only_queues:
         return _longest_blocked(view, key_text(field_prefix))
     if kind not in ("ready", "table"):
@@ -229,7 +261,10 @@ def _first_row(
 
 
 def _longest_blocked(view: _PermittedKeys, queue: str) -> CatalogRow | None:
-    """The job that has waited longest for a running job with its key. A job that hangs leaves no other backlog."""
+    """The blocked job that has waited longest, among the first _BLOCKED_MAX of them.
+
+    If a job with a key hangs, its successor is blocked instead of ready. Only this age then shows the backlog.
+    """
     span = prefix_span(key_bytes(blocked_prefix(queue)))
     if not view.count(*span):
         return None
@@ -239,7 +274,11 @@ def _longest_blocked(view: _PermittedKeys, queue: str) -> CatalogRow | None:
 
 
 def _with_age(view: _PermittedKeys, job: CatalogRow, record: bytes) -> CatalogRow:
-    """Set the revision from which a job with a key has waited, which includes the jobs that it has replaced."""
+    """Set the revision from which a job with a key has waited, which includes the wait of the jobs that it replaced.
+
+    If the job kept its item, that is the item's creation. Otherwise the key's *locator*, which the store keeps for all
+    jobs of one key, has noted the revision as `due_since`.
+    """
     view.searches += 1
     created = key_value(b"", record).create_revision
     notes = read_locator(view.keys, queue_of(job.key), key_bytes(locator_key_of(job.key))).notes
@@ -249,6 +288,7 @@ def _with_age(view: _PermittedKeys, job: CatalogRow, record: bytes) -> CatalogRo
 def _add_rows(answer: Catalog, view: _PermittedKeys, start: bytes, *, reverse: bool) -> None:
     """Add a page of rows, which begins at `start` or, with `reverse`, ends before it."""
     if reverse:
+        # Go back by a page, and then read forwards as usual.
         start = min(islice(view.pairs(view.start, start or view.end, reverse=True), PAGE), default=(b"",))[0]
     pairs = [*islice(view.pairs(start, view.end), PAGE + 1)]
     answer.rows = [_row(view, key, record, failure=_failure(view, key)) for key, record in pairs[:PAGE]]
@@ -260,6 +300,7 @@ def _add_rows(answer: Catalog, view: _PermittedKeys, start: bytes, *, reverse: b
 def _row(
     view: _PermittedKeys, key: bytes, record: bytes, most: int = PREVIEW_BYTES, failure: tuple[str, int] | None = None
 ) -> CatalogRow:
+    """A key with the first `most` bytes of its value."""
     value = value_of(record)
     return CatalogRow(
         key_text(key), value[:most], len(value), revision_of(record), view.keys.wall_deadline(record), failure
@@ -268,6 +309,7 @@ def _row(
 
 def _failure(view: _PermittedKeys, key: bytes) -> tuple[str, int] | None:
     """The error and the attempts of an item that was dead-lettered, if the rights cover them."""
+    # The item is `replicated/CLASS/INSTANCE/~queue/FIELD/failed/ID`, and its error has the same ID under `errors/`.
     parts = key.split(b"/", 6)
     if len(parts) < 7 or parts[3] != _SIDE or parts[5] != b"failed":
         return None

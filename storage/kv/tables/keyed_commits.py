@@ -1,8 +1,12 @@
 """What a commit does to jobs with a key (storage/kv/state/keyed_jobs.py).
 
+A program gives a job a *key* so that a new job replaces the waiting one with the same key. An *item* is the key in the
+store that holds a job. A *ready* item lies directly under its queue's prefix, whereas delayed, claimed and
+dead-lettered items lie elsewhere. So `item.startswith(queue)` tests whether an item is ready.
+
 A `KeyedCommit` does not say which job an append replaces, because appends read nothing and so never conflict. The store
-looks that up, and turns the commit into plain writes. Any commit can also delete a keyed item, as `cancel`, `popleft`
-and a command that is a handler do.
+looks that up, and turns the commit into plain writes (`plain_writes`). Any commit can also delete a keyed item, as
+`cancel` and `popleft` do, and as a command does that is a job's handler. `note_deleted` follows those deletes.
 
 A job's key has a *locator* in the store, which names the item of its `waiting` job and of its `claimed` job. The
 locator's *notes* hold what the jobs pass on as they replace each other: their failures, whether the claimed job is
@@ -41,12 +45,14 @@ def jobs_error(commit: KeyedCommit) -> Failed | None:
         limit = frozen_texts.WRITE_ROWS_LIMIT.format(ROWS_WRITTEN_MAX)
         return Failed("too_large", frozen_texts.COMMIT_OVER_LIMIT.format(limit))
     jobs = [job for job in commit.jobs.values() if job is not None]
+    # No two locators may name the same job.
     if len({*jobs}) == len(jobs) and all(_is_valid(commit, *pair) for pair in commit.jobs.items()):
         return None
     return Failed("bad_request", frozen_texts.BAD_KEYED_JOB)
 
 
 def _is_valid(commit: KeyedCommit, locator: str, job: str | int | None) -> bool:
+    """Whether a locator's new job is an append to the locator's queue, a written item with its tag, or None."""
     if not is_locator(locator):
         return False
     if isinstance(job, int):
@@ -55,27 +61,33 @@ def _is_valid(commit: KeyedCommit, locator: str, job: str | int | None) -> bool:
 
 
 def replaced_jobs(keys: Keyspace, commit: KeyedCommit) -> list[bytes]:
-    """The items that a commit replaces."""
+    """The waiting items that a commit may replace. The store first expires those of them whose deadline has passed."""
     return [key_bytes(read_locator(keys, queue_of(locator), key_bytes(locator)).waiting) for locator in commit.jobs]
 
 
 def plain_writes(keys: Keyspace, commit: KeyedCommit, stems: dict[str, str], revision: int) -> dict[str, Write]:
-    """All writes of a commit that has no error. stems: what the appended keys begin with, if not with their queue."""
+    """All writes of a commit that has passed `jobs_error`: its own, its appends, its locators and the replaced jobs.
+
+    stems: for some queues, what the appended keys begin with in place of the queue's prefix, so that they sort last.
+    """
     writes = commit.writes.copy()
+    # `places` has the item of each append. The loop adds the tags, and may give a job the place of the replaced one.
     places = [appended_key(stems.get(queue, queue), revision, at) for at, (queue, _) in enumerate(commit.appends)]
     for locator, job in sorted(commit.jobs.items()):
         queue, tag = queue_of(locator), TAG_START + locator.rpartition("/")[2]
         old = read_locator(keys, queue, key_bytes(locator))
-        # The old job has to be replaced if there is one, and the commit does not delete it itself.
+        # The old job has to be replaced if there is one, and the commit does not delete it itself. Testing for the tag
+        # rules out an empty name, and also a locator that was overwritten to name another key's item.
         is_deleted = old.waiting in writes and writes[old.waiting] is None
         is_waiting = tag in old.waiting and not is_deleted
         if isinstance(job, int):  # The new job is the append at this position.
-            # A job that went to the end each time would never run in a backlog, if its key is appended often.
+            # The new job takes the place of a ready job. If it went to the end each time, a key that is appended often
+            # would never get to the front of a backlog.
             keeps_place = is_waiting and old.waiting.startswith(queue) and keys.record(key_bytes(old.waiting))
             place = without_tag(old.waiting) if keeps_place else places[job]
             new = places[job] = place + tag
         else:
-            new = job or ""
+            new = job or ""  # The commit writes this item itself, or leaves the key without a waiting job.
         if is_waiting and old.waiting != new:
             writes[old.waiting] = None
         notes = old.notes
@@ -86,7 +98,11 @@ def plain_writes(keys: Keyspace, commit: KeyedCommit, stems: dict[str, str], rev
 
 
 def _notes_after(keys: Keyspace, old: Locator, new: str, delay_ms: int) -> KeyNotes:
-    """The notes of a key whose waiting job is now the item `new`."""
+    """The notes of a key whose waiting job is now the item `new`, which is due in `delay_ms`.
+
+    The later the new job is due, the less it inherits. With a short delay or none, it gets the failures and the age of
+    the job that it replaces. With a longer delay it gets only the failures, and with a very long one neither.
+    """
     if not new:  # The commit has appended a job, and then cancelled it.
         return KeyNotes(is_cancelled=True)
     if not any(job and keys.records.get(key_bytes(job)) for job in (old.waiting, old.claimed)):
@@ -110,7 +126,11 @@ def deleted_jobs(commit: Commit) -> list[str]:
 
 
 def resend_error(commit: Commit, deleted: list[str]) -> Failed | None:
-    """Refuse the `resend` of an earlier release, after which a keyed job could overlap with others of its key."""
+    """Refuse a `resend` of a dead-lettered job with a key, if it comes from a release that knows no such keys.
+
+    That release deletes the item and appends its value without the key, so the job could run together with another job
+    of its key. deleted: the result of `deleted_jobs`.
+    """
     if commit.appends and not isinstance(commit, KeyedCommit):
         failed = tuple(state_prefix(queue, "failed") for queue in dict(commit.appends))
         if any(key.startswith(failed) for key in deleted):
@@ -122,5 +142,6 @@ def note_deleted(keys: Keyspace, revision: int, deleted: list[str]) -> None:
     """Update the locators of items that a commit has deleted."""
     for key in deleted:
         item = key_bytes(key)
+        # An item that the same commit has written again still belongs in its locator.
         if not keys.records.get(item) and (jobs := JobsOfKey.of(keys, queue_of(key), item)):
             jobs.note_removal(revision, item)

@@ -1,11 +1,20 @@
 """Reads ranges of indexes for fetches, and validates such reads for commits (commits.py).
 
-A client reads an index as if it were a range of keys. Such a *virtual key* is stored nowhere. It consists of the key of
-the index's definition, a slash and a *sort key*. The sort key is a row's entry (storage/kv/messages/index_entries.py)
-followed by the row's name. An index holds only sort keys, and a read looks up each row's record in the store.
+A client reads an index as if it were a range of keys, and such a read is a *lookup*. A *virtual key* is stored nowhere.
+It consists of the key of the index's definition, a slash and a *sort key*. The sort key is a row's *entry*, which is
+its indexed values as text, followed by the row's name. For the row `ann` in an index on `city`, that is:
+
+    replicated/CLASS/INSTANCE/~index/TABLE/DIGEST/sOslo#ann
+
+An index maps each sort key to a *stub*, which has only the row's deadline. So a read looks up each row's record in the
+store. An index can be read once it is *ready*, which is when its build has set `next_row` to None.
 
 An index has only its present entries. To read it at an earlier revision, `Lookups` asks the history which rows have
-changed since. It leaves out the entries that those rows have now, and merges in the entries that they had then.
+changed since. It leaves out the entries that those rows have now, and merges in the entries that they had then. If
+`ann` has since moved from Oslo to Rome, it hides `sRome#ann`, and adds `sOslo#ann` with her old record.
+
+A key is *overdue* from its deadline until the store removes it, and `view_of` hides the entries of such rows. A *frozen
+view* is a copy of the records that a long call reads at one revision.
 
 The module also serves reservations, which need the virtual keys that a commit writes (`touched`) and the first key of a
 range (`first_sort_key`). And it answers a client's search for duplicates in an index (`first_duplicates`).
@@ -32,7 +41,7 @@ from storage.kv.state.table_index import TableIndex
 from storage.kv.tables.offsets import skip, skip_near
 
 UNDONE_ROWS_MAX: Final = 4_096
-"""A lookup at an earlier revision is "compacted" if its table has had more changes since."""
+"""A lookup at an earlier revision fails as "compacted" if its table has had more changes since."""
 UNDONE_BYTES_MAX: Final = 32 << 20
 """Such a lookup is also "compacted" if the changed rows, then and now, have more bytes than this."""
 _UNDONE_ITEMS_MAX: Final = 4 * COMMAND_ITEMS_MAX
@@ -42,22 +51,24 @@ _Pairs: TypeAlias = list[tuple[bytes, bytes]]
 
 
 class _AtRevision(NamedTuple):
-    """An index as it was at one revision: its entries at a later revision, and what undoes the changes since."""
+    """An index as it was at the revision of a fetch: its newer entries, and what undoes the changes in between."""
 
     source: TableIndex
     entries: View
-    """The entries at the later revision, which may also be the same one."""
+    """The entries at the time when this object was made. If nothing has changed, the next three fields are empty."""
     changed: set[bytes]
-    """The later sort keys of the rows that have changed between the two revisions."""
+    """The new sort keys of the rows that have changed since the fetch's revision. Reads leave these out."""
     before: list[tuple[bytes, bytes]]
-    """The earlier sort keys and records of those rows, in order."""
+    """The old sort keys and records of those rows, in order. Reads merge these in."""
     after: list[bytes]
-    """Those of `changed` that `entries` shows, in order. It hides the entries of overdue rows."""
+    """The sort keys in `changed` that `entries` shows, in order, for `size` to subtract. A sort key is missing here if
+    `entries` hides it as overdue."""
 
     def size(self, start: bytes, end: bytes) -> int:
         """How many sort keys a range had."""
         if start >= end:
             return 0
+        # The tuple `(key,)` sorts just before the pair with that key.
         removed_since = bisect_left(self.before, (end,)) - bisect_left(self.before, (start,))
         added_since = bisect_left(self.after, end) - bisect_left(self.after, start)
         return self.entries.count(start, end) + removed_since - added_since
@@ -65,11 +76,12 @@ class _AtRevision(NamedTuple):
     def skip(self, span: Span, offset: int, *, reverse: bool) -> Span:
         """The part of a range that is left after its first `offset` sort keys."""
         if self.changed or self.before:
+            # The newer entries only give an estimate of the place, which `skip_near` corrects by counting.
             return skip_near(self.entries, self.size, self.sort_keys, span, offset, reverse=reverse)
         return skip(self.entries, span, offset, reverse=reverse)
 
     def sort_keys(self, start: bytes, end: bytes, *, reverse: bool) -> Iterator[tuple[bytes, bytes]]:
-        """Pairs that begin with the sort keys of a range. No row is read for them."""
+        """The sort keys of a range in order. Each is paired with a stub or a record, which the caller ignores."""
         before = self.before[bisect_left(self.before, (start,)) : bisect_left(self.before, (end,))]
         kept = (pair for pair in self.entries.pairs(start, end, reverse=reverse) if pair[0] not in self.changed)
         return iter(merge(kept, reversed(before) if reverse else before, reverse=reverse))
@@ -93,16 +105,19 @@ class _AtRevision(NamedTuple):
 
 
 _frozen: Final[WeakKeyDictionary[View, dict[bytes, _AtRevision]]] = WeakKeyDictionary()
-"""For each frozen view, the indexes that were read in it. They end with the view."""
+"""For each frozen view, the indexes that were read in it, by the keys of their definitions. A long call can so read an
+index again after the history has dropped its revision. The keys are weak, so the indexes are freed with the view."""
 
 
 class Lookups:
-    """The indexes that one fetch reads, at its revision."""
+    """The indexes that one fetch reads, at its revision. view: the frozen view of a long call, or None."""
 
     def __init__(self, keys: Keyspace, revision: int, view: View | None) -> None:
         self._keys, self._revision = keys, revision
         self._read: dict[bytes, _AtRevision] = {} if view is None else _frozen.setdefault(view, {})
         self._is_frozen = view is not None
+        # The present records also serve an earlier revision, because only the rows that have not changed are read
+        # there.
         self._records = keys.records if view is None else view
 
     def first(
@@ -172,9 +187,10 @@ class Lookups:
 def outdated_lookups(
     keys: Keyspace, lookups: Iterable[tuple[str, str, int]], revision: int
 ) -> set[tuple[str, str, int]]:
-    """Those lookups that no longer hold. Each is a range of virtual keys, with the number of rows that it has found.
+    """Those of a commit's lookups that no longer hold. Each is a range of virtual keys, with the number of rows found.
 
-    A lookup holds if its index is ready, and its range has just so many rows, none of them newer than the revision.
+    A lookup holds if its index is ready, and its range has just so many rows, none of them newer than the revision. A
+    row that has left the range makes the number too low, unless another has entered it, and that row is too new.
     """
     outdated, prefix = set(), ""
     index: TableIndex | None = None
@@ -191,10 +207,12 @@ def outdated_lookups(
             entries = view_of(index.entries, keys.overdue_ms)
         found = entries.pairs(*_span(index.key, start, end))
         if count:
+            # One more pair shows that there are too many. A negative count never holds, but `islice` would raise for
+            # it.
             pairs = [*islice(found, abs(count) + 1)]
             rows = _with_records(index, keys.records, pairs)
             holds = len(pairs) == count and all(revision_of(record) <= revision for _, record in rows)
-        else:  # Each new unique value comes here.
+        else:  # An empty range is common, because a command looks up each new unique value. No row has to be read.
             holds = next(found, None) is None
         if not holds:
             outdated.add(lookup)
@@ -202,7 +220,7 @@ def outdated_lookups(
 
 
 def touched(keys: Keyspace, writes: Mapping[str, Write]) -> list[str]:
-    """The virtual keys that these writes would add, change or remove."""
+    """The virtual keys that the written rows have before and after these writes. A call may have reserved some."""
     if not keys.indexes.of_table:
         return []
     found = []
@@ -213,6 +231,7 @@ def touched(keys: Keyspace, writes: Mapping[str, Write]) -> list[str]:
             continue
         record = keys.records.get(key)
         old_value = record and value_of(record)
+        # A tree is a row's decoded JSON. A write that is not bytes is a delete, or an addition to a counter.
         trees = [tree_of(value) for value in (old_value, write) if isinstance(value, bytes)]
         for index in indexes:
             for tree in trees:
@@ -230,7 +249,11 @@ def first_sort_key(keys: Keyspace, start: str, end: str, *, reverse: bool) -> st
 
 
 def first_duplicates(keys: Keyspace, query: DuplicateFetch) -> Fetched | Unindexed | Failed:
-    """The first two rows of a page that share an entry without None, or else its last row."""
+    """Search one page of an index for two rows with the same entry, which lie next to each other.
+
+    The answer has the first two such rows. If there are none, it has the page's last row, so that the client can go on
+    from there. As in SQL, rows whose entry contains a None are no duplicates.
+    """
     if len(query.pages) != 1:
         return Failed("bad_request", "a search for duplicates takes exactly one page")
     start, end, _, limit = query.pages[0]
@@ -263,6 +286,7 @@ def _ready(keys: Keyspace, name: str) -> TableIndex | Unindexed:
     """The index with this definition's key, or why it cannot be read."""
     index = keys.indexes.get(key_bytes(name))
     if index is None:
+        # "missing" tells the client to write the definition. That cannot help if the key exists and has got no index.
         can_have = keys.indexes.is_on and keys.record(key_bytes(name)) is None
         return Unindexed(name, "missing" if can_have else "unavailable")
     if index.next_row is None:
@@ -272,7 +296,8 @@ def _ready(keys: Keyspace, name: str) -> TableIndex | Unindexed:
 
 
 def _span(key: bytes, start: str, end: str) -> Span:
-    """The sort keys of an index that lie in a range, which begins in that index."""
+    """Turn a range of virtual keys into a range of sort keys. key: of the index in which the range begins."""
+    # Both functions give the same bytes for ASCII, and `str.encode` is quicker.
     spell = str.encode if start.isascii() and end.isascii() else key_bytes
     prefix, first, last = key + b"/", spell(start), spell(end)
     if last.startswith(prefix):

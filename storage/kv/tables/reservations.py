@@ -5,6 +5,9 @@ write those rows have to wait, unless they reserved earlier. A reservation ends 
 commit, or by the log's time if the owner has died. Reservations of the same keys begin a little apart, so each winner
 gets a short run of commits while the others sleep.
 
+For example, if A and B both lose on one row, A's reservation begins at once and B's 20 ms later. A runs again and
+commits, and can make further commits until B's reservation begins. From then on, A is *blocked* until B has committed.
+
 The reservations of an instance form a queue. It is stored as JSON in an ordinary key, which exists only while there are
 some. A commit brings a `Ticket`, which names that key and the commit's owner. `apply_commit` (commits.py) then calls
 `blocker` to see whether the commit has to wait, `book` if it has to wait or has lost, and `leave` if it has won.
@@ -14,12 +17,14 @@ Old logs are replayed by their own rules, so there is a class for the rules of e
 before: `SpanReservations` (level 3), `Reservations` (level 4) and `FairReservations` (level 5 until today).
 `WideReservations` combines the queues of a commit that spans several instances.
 
-A queue of reservations is not a queue of jobs, but the two meet from level 5 on. Consumers take no items while a call
-has reserved them (`may_take_at`), and new items are *held back* from such a queue, because they would make the call
-lose again (`reserved_ms`, `queues_held_for`).
+A queue of reservations is not a queue of jobs. `self._queue` and `self._queues` are the former, whereas `queue: str` is
+the prefix of a job queue's ready items. The two meet from level 5 on. Consumers take no items while a call has reserved
+them (`may_take_at`). Items that become due meanwhile are *held back* from that job queue, because they would make the
+call lose again (`reserved_ms`, `queues_held_for`).
 
-A ticket's `hold_ms` says for how long to reserve, and its `commit_ms` how long that client's commits take. The range of
-a single key ends at that key followed by NUL.
+A ticket's `hold_ms` says for how long to reserve, and its `commit_ms` how long that client's commits take. A `Range`
+excludes its end. So the range of a single key ends at that key followed by NUL, and so does the range of a rising scan
+that has stopped at that key. The range of a falling scan begins with the row at which the scan has stopped.
 """
 
 from __future__ import annotations
@@ -52,12 +57,14 @@ RESERVED_RANGES_MAX: Final = 100
 HOLD_MAX_MS: Final = 10_000
 
 _APART_MS: Final = 20
+"""The least time for an owner's run of commits, unless the queue is so long that _CYCLE_MS allows less."""
 _RUN_COMMITS: Final = 12
-"""An owner should have time for so many commits, and at least _APART_MS, before the next reservation begins."""
+"""An owner should have time for so many commits before the next reservation of its keys begins."""
 _HANDOVER_COMMITS: Final = 4
 """However long the queue is, two reservations begin at least so many commits apart."""
 _CYCLE_MS: Final = 250
-"""Many reservations begin closer together, so that all of them come in about this time."""
+"""Many reservations begin closer together, so that all of them come in about this time. It also limits for how long the
+calls wait for the consumers of a job queue."""
 _POLL_MS: Final = 5
 """The shortest wait of a commit that is blocked."""
 _FULL_MS: Final = 500
@@ -67,9 +74,10 @@ _CONSUMERS: Final = -1
 
 
 class SpanReservation(Struct, forbid_unknown_fields=True):
-    """One client's claim to a range, as level 3 stores it. An empty range only keeps its place in the queue.
+    """One client's reservation of a range, as level 3 stores it.
 
-    It holds from `from_ms` to `until_ms`, by the log's time.
+    It holds from `from_ms` to `until_ms`, by the log's time. With an empty `end` it reserves no key, and only keeps its
+    owner's place in the queue.
     """
 
     owner: int
@@ -85,7 +93,7 @@ class SpanReservation(Struct, forbid_unknown_fields=True):
 
 
 class Reservation(SpanReservation, omit_defaults=True):
-    """A claim of level 4. It may be to some parts of its range only."""
+    """A reservation from level 4 on. If it has `parts`, it covers only those, and not all from `start` to `end`."""
 
     parts: Annotated[list[Range], Meta(max_length=RESERVED_RANGES_MAX)] = []
 
@@ -96,7 +104,8 @@ class Reservation(SpanReservation, omit_defaults=True):
 
 
 def overlaps(ranges: list[Range], start: str, end: str) -> bool:
-    """Whether these ranges, in order and without overlaps, have a key of that one."""
+    """Whether any of these ranges, which are in order and do not overlap, shares a key with the range start to end."""
+    # Only the first range that ends after `start` has to be tested, because all further ones begin even later.
     at = bisect_right(ranges, start, key=itemgetter(1))
     return at < len(ranges) and max(start, ranges[at][0]) < min(end, ranges[at][1])
 
@@ -125,9 +134,11 @@ class SpanReservations:
         self._keys, self._ticket, self._key = keys, ticket, key_bytes(ticket.key)
         self._queue: list[SpanReservation] = []
         self._stored = None
+        """The key's value as it is in the store, or None if the key does not exist."""
         if record := keys.record(self._key):
             self._stored = value_of(record)
-            # A reservation far ahead is from another cluster's clock, and came with a restore.
+            # Drop the reservations that have run out. Also drop those that end later than `book` would ever set,
+            # because they came with a restore and are by another cluster's clock.
             now, horizon = keys.time_ms, keys.time_ms + 2 * HOLD_MAX_MS
             stored = self.decoded(self._stored)
             self._queue = [held for held in stored if max(now, held.from_ms) < held.until_ms <= horizon]
@@ -161,7 +172,10 @@ class SpanReservations:
         return None
 
     def book(self, lost: list[Range], reads: list[Range], blocker: SpanReservation | None) -> int:
-        """Reserve the reads that were lost, or widen and renew the ticket's reservation; returns the ms to wait."""
+        """Make the ticket's reservation, or widen and renew it. Returns the milliseconds that the client should wait.
+
+        lost: the commit's reads that no longer hold. reads: all its reads. blocker: the result of `blocker`.
+        """
         now, ticket = self._keys.time_ms, self._ticket
         wait_ms = 0
         if blocker:
@@ -170,7 +184,7 @@ class SpanReservations:
         if ticket.hold_ms <= 0:
             return wait_ms  # The client wants no reservation.
         own = self.own()
-        if own and own.end:
+        if own and own.end:  # The owner has reserved keys already, and has to try once more.
             lost = self._widened(own, lost, reads)
         if blocker:
             # The blocker is about to change what it has reserved, so reads of those keys are as good as lost.
@@ -181,7 +195,7 @@ class SpanReservations:
                 return _FULL_MS
             own = self._kind(ticket.owner, "", "", now, 0)
             self._claim(own, lost)
-            # The new reservation begins some time after the others that overlap it.
+            # The *rivals* are the reservations that overlap the new one, which begins some time after they do.
             rivals = [
                 other.from_ms for other in self._queue if any(overlaps(own.ranges, *part) for part in other.ranges)
             ]
@@ -217,7 +231,9 @@ class SpanReservations:
     def _begin_ms(self, rivals: list[int]) -> int:
         """When a new reservation begins, given the beginnings of those that overlap it."""
         commit_ms = self._ticket.commit_ms
-        # Not the constants above: those may be tuned for a new level.
+        # This gives the last rival time for 12 commits or 20 ms, less if that would make all rivals take over 500 ms,
+        # but always time for 4 commits. The numbers are written out because level 3 must never change, whereas the
+        # constants above may be tuned for a new level.
         return max(rivals) + max(min(max(20, 12 * commit_ms), 500 // len(rivals)), 4 * commit_ms)
 
     def _save(self, revision: int) -> None:
@@ -225,6 +241,7 @@ class SpanReservations:
             self._keys.remove(revision, self._key)
             return
         value = json.encode(self._queue)
+        # A queue that is too large for a value is not saved. That is safe, because reservations only serve fairness.
         if value != self._stored and len(value) <= VALUE_BYTES_MAX:
             self._keys.put(revision, self._key, value)
             self._stored = value
@@ -253,7 +270,11 @@ class Reservations(SpanReservations):
     def _next_row(self, start: str, end: str) -> Range | None:
         """The row that has moved up to the head or tail of a prefix, if the rows that were reserved there are gone.
 
-        Without it, a consumer that loses the head of a queue would only ever reserve items that are already taken.
+        Without this, a call that loses the first item of a job queue would only ever reserve items that are taken.
+        The shape of the range shows which scan it came from:
+
+            ("q/", "q/7" + NUL)   a rising scan that stopped at "q/7"; the result is the first row of "q/"
+            ("q/7", "q0")         a falling scan that stopped at "q/7"; the result is the last row of "q/"
         """
         if end == start + "\0" or not start:
             return None
@@ -270,7 +291,7 @@ class Reservations(SpanReservations):
     def _widened(self, own: SpanReservation, lost: list[Range], reads: list[Range], /) -> list[Range]:
         """What an owner that has lost again reserves next: all its reads, if it has lost outside its reservation.
 
-        A call that reads many busy rows loses on other ones each time, and would starve without all of them.
+        A call that reads many busy rows loses on different rows each time, and would starve unless it reserves all.
         """
         is_elsewhere = not all(overlaps(own.ranges, start, end) for start, end in lost)
         return (reads if is_elsewhere else lost) + own.ranges
@@ -281,9 +302,11 @@ class Reservations(SpanReservations):
         own.parts = parts if len(parts) > 1 else []
 
     def _begin_ms(self, rivals: list[int]) -> int:
-        """After the last rival, with time for its run of commits if the queue allows it, and at least for a handover.
+        """When a new reservation begins: `apart_ms` after the last of the rivals, which are given by their beginnings.
 
-        Owners may commit early. So the last rival can be far ahead, and the length of the queue also limits the wait.
+        `apart_ms` is the time for a run of commits, cut down so that all rivals fit into _CYCLE_MS, but never less
+        than a handover takes. Owners may commit early and leave, so the last rival's beginning can be far ahead in a
+        short queue. The wait is therefore also limited to `apart_ms` for each rival that is left.
         """
         commit_ms = self._ticket.commit_ms
         run_ms = min(max(_APART_MS, _RUN_COMMITS * commit_ms), _CYCLE_MS // len(rivals))
@@ -294,23 +317,30 @@ class Reservations(SpanReservations):
 class FairReservations(Reservations):
     """The same queue by the rules of level 5: a reservation moves on with any scan, and consumers take turns with it.
 
-    Consumers take no item while a call has reserved some of their items. Many calls could so shut them out for ever.
-    So together they keep one *place* in the queue of reservations, with the owner _CONSUMERS.
+    Consumers take no item while a call has reserved some of their items, so a stream of calls could shut them out for
+    ever. Therefore the consumers of a job queue together get one reservation, whose owner is _CONSUMERS and whose
+    `start` is the job queue's prefix. It has two stages:
 
-    After the calls ahead they get a *turn* as long as their wait, in which none holds them up.
-    A place has the items' prefix as its start. A turn also has their end, so waiting clients see it as a rival.
+    1. It is a *place* while its `end` is empty. The consumers wait for the calls ahead of it, but not for later ones.
+    2. It becomes a *turn* after that wait, and lasts about as long again. A turn is at the front, so no call holds the
+       consumers up. Its `end` is set, so it overlaps the reservations of the items, and their calls wait for it.
     """
 
     def holder(self, queue: str) -> SpanReservation | None:
-        """The first reservation that keeps a queue's consumers waiting."""
+        """The first reservation that keeps a job queue's consumers waiting.
+
+        It has begun, covers some of the items, and is ahead of the consumers' place if they have one.
+        """
         ahead = takewhile(lambda held: (held.owner, held.start) != (_CONSUMERS, queue), self._queue)
         now, span = self._keys.time_ms, _all_of(queue)
         return next((held for held in ahead if held.from_ms <= now and overlaps(held.ranges, *span)), None)
 
     def admit(self, claim: Claim) -> bool:
-        """Whether a consumer may take items now. If not, it gets a place.
+        """Whether a consumer may take items now. Its `Claim` has one token for each item that it wants.
 
-        The first consumer that is admitted after a wait begins the turn of all consumers, if it leaves items for them.
+        - If a call holds the consumer up, and there are items to wait for, the consumers get a place.
+        - If the consumer is admitted and will take all ready items, the place or turn is no longer needed.
+        - If it is admitted and leaves items for the others, their place becomes a turn.
         """
         now, span = self._keys.time_ms, _all_of(claim.queue)
         place = next((place for place in self._consumers() if place.start == claim.queue), None)
@@ -318,10 +348,11 @@ class FairReservations(Reservations):
         ready = self._keys.visible.count(*map(key_bytes, span))
         if not is_free:
             if ready and not place:
+                # The place goes to the end. In a full queue it replaces the last call, which has to book again.
                 self._queue.insert(RESERVATIONS_MAX - 1, Reservation(_CONSUMERS, span[0], "", now, now + HOLD_MAX_MS))
-                del self._queue[RESERVATIONS_MAX:]  # in a full queue, the last call has to book again
+                del self._queue[RESERVATIONS_MAX:]
         elif place and ready <= len(claim.tokens):
-            self._queue.remove(place)  # no item is left for a turn
+            self._queue.remove(place)
         elif place and not place.end:
             self._begin_turn(place)
         self._save(self._keys.revision + 1)
@@ -333,9 +364,11 @@ class FairReservations(Reservations):
         own = self.own()
         for place in self._consumers():
             if own and self._ticket.hold_ms > 0 and overlaps(own.ranges, *_all_of(place.start)):
+                # The consumers have waited a whole cycle for this call, and it has lost although nobody blocks it.
+                # Their waiting does not help the call, so they get their turn.
                 if not (place.end or blocker) and now >= max(place.from_ms, own.from_ms) + _CYCLE_MS:
-                    self._begin_turn(place)  # Their wait has not helped the call, so it ends.
-                if place.end:
+                    self._begin_turn(place)
+                if place.end:  # It is the consumers' turn, so the call waits, and its reservation has to last longer.
                     wait_ms = max(wait_ms, min(place.until_ms - now, _CYCLE_MS))
                     self.hold(wait_ms, goes_last=False)
         return wait_ms
@@ -359,18 +392,24 @@ class FairReservations(Reservations):
         return [] if reservation.owner == _CONSUMERS else super()._claimed(reservation)
 
     def _next_row(self, start: str, end: str) -> Range | None:
-        """The row of a table or an index at which a scan would stop now, if the one at which it has stopped is gone."""
+        """The row of a table or an index at which a scan would stop now, which matters if its last row is gone.
+
+        Unlike level 4, this also follows a scan that began in the middle of a table or an index.
+        """
         parts = start.split("/", 4)  # replicated/CLASS/INSTANCE/FIELD/ROW
         if len(parts) < 5:
             return super()._next_row(start, end)
         table_or_index = index_of(start) if is_lookup(start) else "/".join(parts[:4])
         first, last = _all_of(table_or_index + "/")
         if end == start + "\0" or end > last or key_bytes(end) == prefix_span(key_bytes(start))[1]:
-            return None  # a key, several tables, or a whole prefix
+            return None  # The range is one key, reaches beyond the table, or is a whole prefix. No scan stopped in it.
         if end.endswith("\0"):  # A rising scan has stopped at the row `end[:-1]`.
             row = self._first_row(max(start, end[:-1]), last, reverse=False)
         else:
-            # Between two bounds, a falling scan looks like one that has read all. It moves on only if no row is left.
+            # A *tail* goes from a row to the end of its prefix, as ("q/7", "q0") does. A falling scan has stopped at
+            # that row, and would now stop there or at the next lower row. Any other range may be of a falling scan, or
+            # of a scan that has read all of it. The last row below `end` suits both: it adds nothing while the range
+            # has rows, and is the next lower row once the range is empty.
             is_tail = prefix_span(key_bytes(start[: len(end)]))[1] == key_bytes(end) and len(start) > len(end)
             row = self._first_row(first, start + "\0" if is_tail else end, reverse=True)
         return (row, row + "\0") if row else None
@@ -383,10 +422,10 @@ class FairReservations(Reservations):
 
 
 class WideReservations:
-    """The queues of several instances, as the holder of one ticket sees them. Each has its own instance's rows.
+    """The queues of several instances, as the holder of one ticket sees them. Each covers its own instance's rows.
 
-    Two owners are in the same order in all queues, or each would wait for the other: one that enters a further queue
-    goes to the end of all.
+    Two owners must be in the same order in all queues, or each could wait for the other. So an owner that enters a
+    further queue goes to the end of all its queues.
     """
 
     def __init__(self, keys: Keyspace, ticket: WideTicket, kind: type[Reservations]) -> None:
@@ -396,6 +435,7 @@ class WideReservations:
             for key in ticket.keys
         }
         self._blockers: dict[str, SpanReservation | None] = {}
+        """What `blocker` has found in each instance. `book` uses these in place of its last argument."""
 
     @property
     def has_any(self) -> bool:
@@ -404,7 +444,7 @@ class WideReservations:
 
     def blocker(self, written: Collection[str]) -> SpanReservation | None:
         """An earlier reservation that has begun and claims one of these keys."""
-        parts = self._by_instance((key, "") for key in written)
+        parts = self._by_instance((key, "") for key in written)  # It groups ranges, but only looks at their starts.
         self._blockers = {
             instance: self._queues[instance].blocker([key for key, _ in part]) for instance, part in parts.items()
         }
@@ -424,6 +464,7 @@ class WideReservations:
             for instance, queue in queues.items()
         ]
         wait_ms = max(waits, default=0)
+        # The client sleeps for the longest of the waits, so each of its reservations has to outlast that wait.
         if len(queues) > 1 and self._ticket.hold_ms > 0:
             for queue in queues.values():
                 queue.hold(wait_ms, goes_last=is_entering)
@@ -445,7 +486,10 @@ class WideReservations:
 
 
 def reservations_of(keys: Keyspace, ticket: Ticket, level: int) -> SpanReservations | WideReservations | None:
-    """What a ticket's holder sees, by the rules of the cluster's level. None if it neither meets nor makes any."""
+    """The reservations as a ticket's holder sees them, by the rules of the cluster's level.
+
+    Returns None as a shortcut for a ticket of several instances that finds no reservation and wants none.
+    """
     kind = FairReservations if level >= FAIR_RESERVATIONS_LEVEL else Reservations
     if type(ticket) is WideTicket and ticket.other_keys:
         # A batch of many instances names all their keys, and nearly always finds none.
@@ -458,7 +502,7 @@ def reservations_of(keys: Keyspace, ticket: Ticket, level: int) -> SpanReservati
 
 
 def may_take_at(level: int) -> MayTake:
-    """The rule for consumers. Below level 5 they pass over reservations."""
+    """The function that says whether a consumer may take items. Below level 5, consumers ignore reservations."""
     return _may_take if level >= FAIR_RESERVATIONS_LEVEL else lambda *_: True
 
 
@@ -468,15 +512,16 @@ def _may_take(keys: Keyspace, claim: Claim) -> bool:
 
 
 def reserved_ms(keys: Keyspace, queue: str) -> int:
-    """For how much longer a call has reserved a queue. Items are held back only while no consumer could take them."""
+    """For how much longer a call keeps a job queue's consumers waiting, or 0. Items are held back for so long."""
     holder = _holder(keys, queue)
     return holder.until_ms - keys.time_ms if holder else 0
 
 
 def queues_held_for(keys: Keyspace, ticket: Ticket) -> list[str]:
-    """The queues that hold back items, and for no other call than this ticket's."""
+    """The job queues of a ticket's instances that hold back items, unless another call is the reason for that."""
     instances = (key.removesuffix(RESERVATIONS_KEY) for key in ticket.keys if key.endswith("/" + RESERVATIONS_KEY))
     queues = (queue for instance in instances for queue in queues_holding_back(keys, instance))
+    # A queue without a holder counts too, because its items need not wait for anybody.
     return [queue for queue in queues if (_holder(keys, queue) or ticket).owner == ticket.owner]
 
 

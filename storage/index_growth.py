@@ -1,6 +1,10 @@
-"""Estimates the size of indexes before they are built, from a sample of their rows. Only a leader asks.
+"""Estimates the size of indexes before they are built, from a sample of their rows.
 
-Each size is the index's memory or, with `for_quota`, what the index counts towards the quota.
+A program creates an index by writing its *definition* to a key in an `~index/` folder. That command is tiny, but the
+index may need much memory. So before the leader appends the command, it checks that there is room for the new indexes
+(`new_indexes`), and for the rest of those that are being built (`unbuilt_index_bytes`).
+
+Each size is the index's compressed memory or, with `for_quota`, the uncompressed bytes that the quota counts.
 """
 
 from __future__ import annotations
@@ -27,23 +31,27 @@ class NewIndexes(NamedTuple):
 
     size: int
     is_optional: bool
-    """Whether no call depends on them: a program defines them ahead of their use."""
+    """Whether a program defines them ahead of their use. No call needs them yet, so the leader refuses them sooner."""
 
 
 def new_indexes(command: object, keys: Keyspace, *, for_quota: bool) -> NewIndexes:
     """The indexes that a decoded command defines. Those of small tables count as nothing."""
     size = 0
     for key, value in {put for put in puts_of(command) if RAW_INDEX_FOLDER in put[0]}:
+        # `table_of` takes a key below a definition, hence the slash. It gives "" if the key is no definition's.
         table = key_bytes(table_of(key_text(key) + "/"))
         if not table or keys.indexes.get(key) or not (definition := definition_in(value)):
-            continue
+            continue  # The key is another one in that folder, its index exists already, or its value is no definition.
         if keys.records.count(*prefix_span(table)) > AT_ONCE_ROWS:
             size += _index_bytes(keys, definition, table, for_quota=for_quota)
     return NewIndexes(size, _is_early_build(command))
 
 
 def unbuilt_index_bytes(keys: Keyspace, *, for_quota: bool) -> int:
-    """What the builds in progress have yet to add. If there are very many, the first ones stand for all."""
+    """What the builds in progress have yet to add: for each, its estimated size less what it has already.
+
+    Only the first COUNTED_BUILDS are looked at, and their sum is scaled up to the number of all builds.
+    """
     building = keys.indexes.building
     rests = [
         _index_bytes(keys, index.definition, index.table, for_quota=for_quota)
@@ -56,8 +64,9 @@ def unbuilt_index_bytes(keys: Keyspace, *, for_quota: bool) -> int:
 def _is_early_build(command: object) -> bool:
     """Whether a command is the commit with which a program defines an index ahead of its use.
 
-    That commit has a count, and has found only the first key that it writes to be absent. A lookup that needs an index
-    at once sends a put instead.
+    No field says so, and the commit is recognized by its form (quorate/replicated/calls/early_builds.py). It validates
+    a count, and the only key that it requires to be absent is the first that it writes, which is the definition. A
+    lookup that needs an index at once sends a put instead.
     """
     return isinstance(command, Commit) and bool(command.counts) and command.absent == [*command.writes][:1]
 
@@ -66,6 +75,7 @@ def _index_bytes(keys: Keyspace, definition: IndexDefinition, table: bytes, *, f
     """The size of the entries of a sample of rows, scaled up to the whole table."""
     span = prefix_span(table)
     rows = keys.records.sample(*span, _SAMPLED_PLACES, _ROWS_PER_PLACE)
+    # An index stores each entry followed by the name of its row. It keeps them sorted, which helps their compression.
     entries = sorted(
         entry.encode() + key[len(table) :]
         for key, record in rows.items()

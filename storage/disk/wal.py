@@ -3,14 +3,20 @@
 SQLite assumes that nobody else touches either file. This module detects such changes before they cost an acknowledged
 write, whether they happen while the files are open or between two starts.
 
-SQLite restarts the log after each checkpoint, and the *generation* counts these restarts. It is stored in the
-database's first page as the schema_version, which has no other use here. The first transaction of each log writes the
-generation, so the new number is only in the log until the next checkpoint copies it into the database. This allows two
-checks:
+A *checkpoint* copies, or *folds*, the log into the database. SQLite then restarts the log, and the *generation* counts
+these restarts. It is stored in the database's first page as the schema_version, which has no other use here. The first
+transaction of each log writes the new generation, so that number is only in the log until the next checkpoint:
+
+    after a checkpoint        the database has 7, and the log has nothing new
+    after a transaction       the database has 7, and the log has 8
+    after a checkpoint        the database has 8
+
+This allows two checks:
 
 - A database belongs to a log if it has the log's generation or the previous generation.
-- The latest generation is also noted in `raft.db-generation` until the files are closed properly. If the database and
-  its log do not reach that generation, a log was lost after a kill, or an older database was put back.
+- The latest generation is also written to a small file, the *note* (`raft.db-generation`), which stays until the files
+  are closed properly. If the database and its log do not reach the note's generation, a log was lost after a kill, or
+  an older database was put back.
 
 The note is not synced. It survives a kill, but after a power failure it may be old or missing, and then fewer faults
 are detected. Releases that know nothing of generations leave the number unchanged.
@@ -39,8 +45,10 @@ _log = logger("quorate.storage")
 # --- a log before it is opened ----------------------------------------------------------------------------------------
 
 _MAGIC_LITTLE, _MAGIC_BIG = 0x377F0682, 0x377F0683
+"""A log begins with one of these, which gives the byte order of the words in its checksums."""
 _VERSION = 3007000
 _HEADER = struct.Struct(">8I")
+"""The magic, the version, the size of a page, a count of checkpoints, the two salts, and the checksum in two words."""
 HEADER_BYTES = _HEADER.size
 _FRAME_HEADER = struct.Struct(">6I")
 _WORD = 0xFFFFFFFF
@@ -57,7 +65,9 @@ class _Frame(Struct, frozen=True):
     salts: tuple[int, int]
     is_commit: bool
     stored: Checksum
+    """The checksum in the frame's header."""
     words: tuple[int, ...]
+    """What that checksum covers. The salts are not among these words."""
 
 
 def generation_of(first_page: bytes) -> int | None:
@@ -81,11 +91,13 @@ def check_wal(database: Path) -> None:
     is right for a transaction that was being written. It is wrong for a flipped bit in the middle: every acknowledged
     transaction behind it would vanish in silence.
 
-    The two can be told apart. Each commit is on the disk before the next transaction's first frame is written
-    (synchronous=FULL, one writer). So a frame that *continues a commit frame* of the damaged transaction, or of a later
-    one, proves that the damage came later. Frames that merely stand behind it prove nothing: a large transaction is
-    written to the log before it ends, and if it is rolled back, its frames stay until others take their places. Damage
-    to the very last transaction looks like a crash during it, and is left to SQLite.
+    The two can be told apart, because each commit is on the disk before the next transaction's first frame is written.
+    A transaction ends in a *commit frame*, and a frame *continues* another if its checksum builds on that frame's. So
+    if a frame continues a commit frame at or behind the damage, the damaged transaction was once whole on the disk.
+
+    Other frames behind the damage prove nothing. A large transaction is written to the log before it ends, and if it is
+    rolled back, its frames stay until others take their places. Damage to the very last transaction looks like a crash
+    during it, and is left to SQLite.
 
     To be called before SQLite opens the file: closing a database folds the WAL into it, and the evidence would be gone.
     Format: https://www.sqlite.org/fileformat2.html#walformat
@@ -104,7 +116,8 @@ def check_wal(database: Path) -> None:
         raise CorruptFile(path, f"frame {damaged} does not match its checksum, yet whole transactions follow it")
     with database.open("rb") as file:
         generation = generation_of(file.read(_GENERATION_AT + 4))
-    # The log's first transaction writes its generation. The file has the one before, or one that a checkpoint brought.
+    # The database has the generation before the log's first one or, after a checkpoint, one of the log's own. There is
+    # nothing to compare if no whole transaction of the log has written the first page.
     if generation is not None and generations and not generations[0] - 1 <= generation <= generations[-1]:
         raise CorruptFile(
             path,
@@ -131,6 +144,7 @@ class _Wal:
             raise CorruptFile(path, f"no database has pages of {self._page_size} bytes")
         self._content = content
         self._step = _FRAME_HEADER.size + self._page_size
+        """The size of a frame."""
         self.count = (len(content) - _HEADER.size) // self._step
         self.generations: list[int] = []
         """The generations that whole transactions have written; known once the frames were read."""
@@ -145,19 +159,20 @@ class _Wal:
         return _Frame(page, (salt1, salt2), size_after_commit != 0, (sum1, sum2), words)
 
     def first_damaged_frame(self) -> int | None:
-        """The first frame of a damaged transaction that provably was on the disk, counted from 1."""
+        """The first damaged frame, counted from 1. None if there is none, or if a crash can explain the damage."""
         valid, checksum = self._valid_frames()
         last = self._last_of_this_generation(valid)
         return valid + 1 if last is not None and self._continues_a_commit(valid, last, checksum) else None
 
     def _valid_frames(self) -> tuple[int, Checksum]:
-        """How many frames SQLite would take, and the checksum of the last one."""
+        """How many frames SQLite would take, and the checksum of the last one. This also fills `self.generations`."""
         checksum, generations = self.stored, list[int]()
         for number in range(self.count):
             frame = self.frame(number)
             if frame.salts != self.salts or _sum(frame.words, checksum) != frame.stored:
                 return number, checksum
             checksum = frame.stored
+            # A generation counts only once its transaction has a commit frame.
             if frame.page == 1:
                 at = _HEADER.size + number * self._step + _FRAME_HEADER.size
                 generations.append(generation_of(self._content[at : at + 100]) or 0)
@@ -174,10 +189,11 @@ class _Wal:
         return None
 
     def _continues_a_commit(self, start: int, last: int, checksum: Checksum) -> bool:
-        """Whether a frame continues a commit frame, both from `start` on.
+        """Whether a frame continues a commit frame, among the frames from the damaged one, `start`, to `last`.
 
-        A frame continues another when its checksum does: that one's as stored there or, behind the damaged frame, as
-        computed, in case just the stored checksum is damaged.
+        checksum: that of the last valid frame. `seeds` are the checksums on which the next frame may build. Usually
+        that is only the one stored in the frame before. But in the damaged frame, the stored checksum may be the very
+        part that is damaged, so the computed checksum counts too.
         """
         seeds, follows_commit = {checksum}, False
         for number in range(start, last + 1):
@@ -186,6 +202,7 @@ class _Wal:
             continues, is_ours = frame.stored in computed, frame.salts == self.salts
             if follows_commit and continues and is_ours:
                 return True
+            # A commit frame is of this log if its salts say so or, should those be damaged, if its checksum does.
             follows_commit = frame.is_commit and (is_ours or continues)
             seeds = {frame.stored, *computed} if number == start else {frame.stored}
         return False
@@ -204,19 +221,26 @@ def _sum(words: tuple[int, ...], seed: Checksum) -> Checksum:
 # --- an open file and its log -----------------------------------------------------------------------------------------
 
 _FIRST_BYTES = 100
+"""The size of a database's header."""
 LONG_LOG_FRAMES = 450
-"""A checkpoint is due at this many frames. Writes wait for it: with 500 for 1.5 ms where it was measured, with 1000
-for 2.4 (3.5 and 5 ms with large entries). The throughput is the same."""
+"""A checkpoint is due at this many frames. Writes wait for it, so it should be short. One of 500 frames took 1.5 ms,
+and one of 1000 frames 2.4 ms (3.5 and 5 ms with large entries), while the throughput was the same."""
 _PAGE_SIZE, _SALTS = slice(8, 12), slice(16, 24)
 """Where the log's header has these."""
 _FRAME_SALTS_AT = _SALTS_BYTES = 8
+"""Where a frame's header has the two salts, and how long they are together."""
 
 Place = tuple[int, int]
 """The device and the inode of a file."""
 
 
 class FilePair:
-    """An open database and its log on the disk. Each check costs some system calls."""
+    """Watches an open database and its log through descriptors of its own. Each check costs some system calls.
+
+    `SqliteFile` calls `opened` once SQLite has read the files. Before each transaction it calls `has_log` and then
+    reads `due`, and it calls `began` once a new generation is committed. At the end come `folded` (only after a last
+    checkpoint), `before_close` and `close`.
+    """
 
     def __init__(self, path: Path) -> None:
         """Hold a file that is to be opened. Raises FileGone when there is none, or StorageError."""
@@ -239,23 +263,27 @@ class FilePair:
         self._log_header = b""
         """The log's header after its first transaction. It must stay so until the log is folded into the file."""
         self._salts: bytes | None = None
+        """The salts of the present log. Unknown salts are None, because a read past the log's end gives b""."""
         self._long_at = 0
-        """Where the frame that makes the log long has its salts."""
+        """Where in the log the frame with the number LONG_LOG_FRAMES has its salts."""
         self._folded = self._latest = 0
-        """The generation in the file, and the latest one, which may still be only in the log."""
+        """The generation in the database at the last check, and the latest one, which may still be only in the log."""
         self._first_bytes = b""
         """How the file began at the last check."""
         self._loss: FileGone | None = None
         """Set once a file is gone or overwritten. Every later check raises it again."""
-        self._is_spoilt = self._has_note_failed = False
-        """Whether a file was overwritten, and not just removed, and whether the note's failure has been logged."""
+        self._is_spoilt = False
+        """Whether a file was overwritten or emptied, and not just removed."""
+        self._has_note_failed = False
+        """Whether a failure of the note has been logged. Only the first one is."""
         self.is_half_folded = False
-        """Whether a checkpoint has failed. The file may show the log's generation, and later the one before again: the
-        kernel drops pages that it could not write. That must not look like an older file that was put back."""
+        """Whether the last checkpoint has failed. The database may then show the log's generation, and later the one
+        before again, because the kernel drops pages that it could not write. So `_folded` must not move on yet, or that
+        step back would look like an older file that was put back."""
 
     @property
     def due(self) -> int | None:
-        """The generation that the next transaction has to write; None when the log has been begun already."""
+        """The generation that the next transaction has to write, or None unless it is the first after a checkpoint."""
         return self._latest + 1 if self._folded == self._latest else None
 
     def opened(self, generation: int) -> None:
@@ -305,7 +333,7 @@ class FilePair:
         self._log_place = _place(self._log)
 
     def began(self, generation: int) -> None:
-        """Record a generation whose first transaction is on the disk. A VACUUM is one too: it counts up by itself."""
+        """Record a generation whose first transaction is on the disk."""
         self._latest = generation
         self._log_header = header = os.pread(self._log, HEADER_BYTES, 0)
         frame_bytes = _FRAME_HEADER.size + int.from_bytes(header[_PAGE_SIZE])
@@ -328,7 +356,10 @@ class FilePair:
             ) from error
 
     def has_long_log(self) -> bool:
-        """After a commit: whether the log has `LONG_LOG_FRAMES`. Frames of earlier generations have other salts."""
+        """After a commit: whether the log has `LONG_LOG_FRAMES` frames.
+
+        The file's size does not tell, because a restarted log overwrites the old frames. But those have other salts.
+        """
         try:
             return os.pread(self._log, _SALTS_BYTES, self._long_at) == self._salts
         except OSError:
@@ -337,8 +368,9 @@ class FilePair:
     def has_log(self, *, is_sure: bool) -> bool:
         """Whether the log is still in place. If not, nothing is lost: SQLite has it open and can fold it into the file.
 
-        is_sure: check each name. Otherwise that is done only if the folder has changed since, and some systems tell the
-        time of a change no finer than by hundredths of a second.
+        is_sure: look up the names of both files in any case. Without it, they are looked up only if the folder's time
+        of change has moved. That is quicker, but can miss a removal, because some systems keep that time only in
+        hundredths of a second.
 
         Raises FileGone when the file is no longer in place, or when one of the two has lost what was written to it, and
         SyncError when the disk does not say.
@@ -353,7 +385,8 @@ class FilePair:
             ) from error
 
     def _look(self, *, is_sure: bool) -> bool:
-        # Every write of the server comes here. To check a name takes as long as three reads of an open file.
+        # First, do both files still have their names? Every write of the server comes here, and looking up a name takes
+        # as long as three reads of an open file, so this is skipped while the folder is unchanged.
         folder = _state_of(self._folder)
         has_log = True
         if is_sure or folder != self._folder_state:
@@ -362,8 +395,8 @@ class FilePair:
                 raise self._loss
             has_log = _is_at(self._log_path, self._log_place)
             self._folder_state = folder if has_log else None
-        # The database's header changes only by a checkpoint, which brings the latest generation. Any other generation
-        # means that somebody has overwritten the file.
+        # Second, has the database been overwritten? Its header changes only by a checkpoint, which brings the latest
+        # generation, so any other generation comes from somebody else. This is also where checkpoints are noticed.
         first_bytes = os.pread(self._file, _FIRST_BYTES, 0)
         if first_bytes != self._first_bytes:
             folded = generation_of(first_bytes)
@@ -371,6 +404,7 @@ class FilePair:
                 raise self._spoilt(self._path)
             if not self.is_half_folded:
                 self._folded, self._first_bytes = folded, first_bytes
+        # Third, has the log been overwritten? That matters only while it has transactions that the database lacks.
         if self._folded != self._latest and os.pread(self._log, HEADER_BYTES, 0) != self._log_header:
             raise self._spoilt(self._log_path)
         return has_log
@@ -391,7 +425,7 @@ class FilePair:
     def before_close(self) -> None:
         """To be called before SQLite's connection is closed, and `close` after it."""
         if self._is_spoilt and self._log >= 0:
-            # On closing, SQLite folds the log into the file, and these two no longer belong together.
+            # SQLite would fold the log in as it closes, although the two files no longer belong together.
             os.ftruncate(self._log, 0)
 
     def close(self) -> None:

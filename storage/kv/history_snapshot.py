@@ -1,7 +1,7 @@
 """Writes and reads the history in a snapshot, from level 3 on (snapshot.py).
 
-The history is written in blocks. Each block has the length of its head, the head in MessagePack, and then the record
-that each of its changes has replaced.
+The history is the store's latest changes, in blocks of consecutive changes. In a snapshot, each block has the length of
+its head, the head in MessagePack, and then the record that each of its changes has replaced.
 
 The record *after* a change is not written, because it is either the record before that key's next change, or the key's
 present record. For example, if a key had the values 1, 2 and 3, the history holds 1 and 2, and the store holds 3. So
@@ -9,6 +9,10 @@ each value is written once, and is in memory once after loading.
 
 The loader still has to know which changes were removals. From level 6 on the head lists them. For an older head, the
 loader works them out by looking up the keys in the store.
+
+A snapshot may leave out the oldest blocks, for example if they are full of deleted data. Its history then begins at a
+later revision, which is called its *floor*. Only *tombstones* remain of those blocks: a rough record of the keys that
+they have removed, by which a server can still tell that a watch has missed nothing. The snapshot's footer has both.
 """
 
 from __future__ import annotations
@@ -31,6 +35,7 @@ from transport.util.decoding import Decode, decoder
 
 _LENGTH: Final = Struct(">I")
 _JOINED_BYTES_MAX: Final = 4 << 20
+"""The records of a block up to this size are written as one piece."""
 
 _Natural = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 
@@ -43,6 +48,7 @@ class _HistoryHead(msgspec.Struct, array_like=True):
     sizes: list[_Natural]
     """The size of the record before each change, or 0 if the change has created its key."""
     time_ms: int
+    """The log's time at the end of the block."""
     grown: int
     """How much larger the store was at the end of this block than in the snapshot, in bytes. It may be negative."""
     removals: list[_Natural] | None = None
@@ -55,7 +61,8 @@ _decode_head: Decode[_HistoryHead] = decoder(_HistoryHead)
 class FrozenHistory:
     """A history as it is now, which can be written once while the store goes on changing.
 
-    The snapshot leaves out the oldest blocks (`History.frozen`), and keeps only tombstones for their removals.
+    store_bytes: the store's present size, by which `History.frozen` decides how many old blocks to leave out.
+    names_removals: whether the heads list their removals, as they do from level 6 on.
     """
 
     def __init__(self, past: History, store_bytes: int, *, names_removals: bool = False) -> None:
@@ -63,26 +70,28 @@ class FrozenHistory:
         self._left_out, kept = past.frozen(store_bytes)
         self._blocks = deque(kept)
         self._grown = past.grown
+        """The history's running total of the store's growth. Each head has its block's total relative to this one."""
         self.floor = self._left_out[-1].revisions[-1] if self._left_out else past.floor
         self.tombstones = past.tombstones
-        """The removals before the floor. `pieces` adds those of the blocks that it leaves out."""
+        """The removals up to the floor. They are complete only after `pieces` has added those of `_left_out`."""
 
     def __len__(self) -> int:
         return len(self._left_out) + len(self._blocks)
 
     def pieces(self) -> Iterator[bytes | None]:
-        """The bytes of all blocks. One that is left out has the length 0, and nothing else."""
+        """The bytes of all blocks. A block that is left out is written as a head of the length 0."""
         removals: list[tuple[bytes, int]] = []
         for block in self._left_out:
             yield _LENGTH.pack(0)
             removals += block.removals()
             if len(removals) >= history.REMOVALS_PER_STEP or block is self._left_out[-1]:
                 self.tombstones, removals = self.tombstones.plus(removals), []
-                yield END_CHUNK  # so that the server can work between two steps
-        # A block is let go once it is written: a busy history has dropped it by then.
+                yield END_CHUNK  # That was much work for few bytes, so let the server do other things.
+        # Each block is let go once it is written. A busy history has dropped it by then, so this frees its memory.
         while self._blocks:
             block = self._blocks.popleft()
             sizes = [len(record) if record else 0 for record in block.before]
+            # These are the fields of `_HistoryHead`. A list is used, because an older head must lack the last field.
             head = [[*block.revisions], block.keys, sizes, block.time_ms, block.grown - self._grown]
             if self._names_removals:
                 head.append(_removal_positions(block))
@@ -102,7 +111,7 @@ def _removal_positions(block: HistoryBlock) -> list[int]:
 
 
 def read_blocks(stream: ChunkStream, count: int, records: SortedMap) -> list[HistoryBlock]:
-    """The blocks of a snapshot whose store has these records. Raises BadSnapshotError."""
+    """Read `count` blocks, given the records that the snapshot's store has. Raises BadSnapshotError."""
     heads = []
     for _ in range(count):
         (head_bytes,) = _LENGTH.unpack(stream.take(_LENGTH.size))
@@ -150,6 +159,8 @@ def _head(encoded: bytes) -> _HistoryHead:
         head = _decode_head(encoded)
     except ValueError as error:
         raise BadSnapshotError(f"the history of the snapshot does not decode: {error}") from error
-    if not 0 < len(head.revisions) == len(head.keys) == len(head.sizes) > max(head.removals or [0]):
+    has_even_columns = 0 < len(head.revisions) == len(head.keys) == len(head.sizes)
+    last_removal = max(head.removals or [0])
+    if not has_even_columns or last_removal >= len(head.sizes):
         raise BadSnapshotError("the history of the snapshot has columns of different lengths")
     return head

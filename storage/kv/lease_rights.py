@@ -1,14 +1,17 @@
-"""What a token or a limited key file may do with leases.
+"""What a client may do with leases if its token or key file limits it to some prefixes of keys.
 
-The end of a lease removes its keys, so the answer depends on the keys that it has at that moment. The gateway sends
-the client's rights along (`Limited`), and the store decides when it applies the command.
+The gateway checks the keys that a request names. But the end of a lease removes keys that no request names, and only
+the store knows which keys a lease has at that moment. So the gateway sends the client's rights along (`Limited`), and
+the store decides when it applies the command.
 
-A lease is a client's own if the client's prefixes include those that it was granted with.
+A lease's *owner* is the limited client that it was granted to. A lease is a client's *own* if that client's prefixes
+cover the owner's. If the store knows no owner, the lease's id decides (`owner_prefix_of`).
 
 1. A client sees, renews and puts keys on its own leases, and on those whose keys are all within its prefixes.
-2. A key on another's lease must be within the owner's prefixes too, or the owner could no longer revoke it.
+2. A key on another's lease must be within the owner's prefixes too, or the owner could no longer revoke the lease.
 3. A client revokes only its own leases, and only if all their keys are within its prefixes.
-4. A client gets no more leases once it holds twice as many as are free, and a third of all.
+4. A client gets no more leases once it holds both a third of LEASES_MAX and twice as many as are still free. So a lone
+   client can have two thirds of all leases, and the rest is left for others.
 """
 
 from __future__ import annotations
@@ -26,17 +29,19 @@ from storage.kv.state.leases import LEASES_MAX, LeaseRecord
 from transport import frozen_texts
 
 RANDOM_BITS: Final = 32
-"""The bits of a lease's id below its owner prefix."""
+"""When etcd's API grants a lease to a limited client, the id is `owner_prefix_of` followed by so many random bits."""
 SURE_SHARE: Final = LEASES_MAX // 3
 """A client gets this many leases as long as any are free."""
 
 _DENIED: Final = 7, frozen_texts.ETCD_DENIED
+"""7 is gRPC's PERMISSION_DENIED."""
 
 
 def owner_prefix_of(prefixes: Iterable[str]) -> int:
     """The upper bits of the lease ids that etcd's API grants to a client with these prefixes.
 
-    They show whose a lease is if no owner is stored with it. The highest of the 31 bits is always set.
+    They are 30 bits of a digest with a 1 in front. The whole id then fills 63 bits, so it is a positive int64, and is
+    far above the ids that the store generates.
     """
     digest = blake2b("\0".join(sorted(prefixes)).encode(), digest_size=4).digest()
     return int.from_bytes(digest) >> 2 | 1 << 30
@@ -61,6 +66,7 @@ def refusal(keys: Keyspace, limited: kv.Limited | kv.LimitedQuery) -> kv.Failed 
     # A refusal has to have the form of the API that was asked, which is Quorate's own or etcd's.
     is_native = isinstance(request, kv.Command | kv.Query)
     if isinstance(request, kv.Grant | etcd.LeaseGrantRequest):
+        # This is rule 4. `held` is the number of leases that this client owns.
         held = keys.leases.held[rights.client]
         if held < max(SURE_SHARE, 2 * (LEASES_MAX - len(keys.leases))):
             return None
@@ -77,7 +83,11 @@ def refusal(keys: Keyspace, limited: kv.Limited | kv.LimitedQuery) -> kv.Failed 
 
 
 def _forbidden_lease(keys: Keyspace, request: object, rights: Rights) -> LeaseRecord | None:
-    """The lease that a request must not use, by rules 1 to 3. A missing lease is left to the request's own error."""
+    """The lease that a request must not use, by rules 1 to 3, or None if the request may go on.
+
+    A request for a lease that does not exist may go on, and then gets its usual error. `is_within` says whether all
+    keys of a lease begin with one of the given prefixes.
+    """
     match request:
         case kv.Revoke(lease_id) | etcd.LeaseRevokeRequest(lease_id):
             lease = keys.lease(lease_id)
@@ -94,12 +104,14 @@ def _forbidden_lease(keys: Keyspace, request: object, rights: Rights) -> LeaseRe
         lease = keys.lease(lease_id)
         if lease is None or _owns(rights, lease):
             continue
+        # The lease is another's, so the key has to satisfy rule 2, and the lease rule 1.
         if (lease.owner and not key.startswith(lease.owner.prefixes)) or not lease.is_within(rights.prefixes):
             return lease
     return None
 
 
 def _owns(rights: Rights, lease: LeaseRecord) -> bool:
+    """Whether a lease is this client's own. For example, a client with "app/" owns a lease granted with "app/a/"."""
     if lease.owner is None:
         return lease.id >> RANDOM_BITS == owner_prefix_of(map(key_text, rights.prefixes))
     return all(prefix.startswith(rights.prefixes) for prefix in lease.owner.prefixes)

@@ -4,13 +4,18 @@ No cluster serves at these levels any more, but their formats are still written 
 an old log is at that log's level until the entry that raises it. And a backup of a program's own state machine holds
 its store as at level 4 (storage/backup/restorable_machine.py). None of these bytes may ever change.
 
-Every format ends with a CRC-32 of all its bytes. Before that, it has:
+Every format begins with its name and a header of counts, and ends with a CRC-32 of all its bytes. In between, it has:
 
-- QKV3 (level 1): the header, the records, the latest changes one by one, and a `_Qkv3Footer`. Each key is written as
-  its text (messages/keys.py), and the records are in the order of those texts.
+- QKV3 (level 1): the records, the latest changes one by one, and a `_Qkv3Footer`. Each key is written as its text, and
+  the records are in the order of those texts. A key that is not UTF-8 is *spelled* with escapes in its text
+  (messages/keys.py), so the texts can sort differently from the keys.
 - QKV4 (level 2): the same with keys as bytes, and with a `BaseFooter`.
-- QKV5, QKV6 and QKV7 (levels 3 to 7): the parts that snapshot.py describes, but with all lists in the footer. Only
-  their writer is here, because `read_snapshot` reads them as it reads today's format.
+- QKV5, QKV6 and QKV7 (levels 3 to 7): the records, the history in blocks, and a footer, as today. But the lists of
+  leases, large deletes and indexes are in the footer, while today's format has them in front. Only their writer is
+  here, because `read_snapshot` reads them as it reads today's format.
+
+A writer is no generator. It takes hold of the state at once, and returns an iterator that encodes that state later,
+piece by piece, while the store goes on changing.
 """
 
 from __future__ import annotations
@@ -57,13 +62,14 @@ from transport.util.decoding import Decode, decoder
 _CHANGE_HEAD: Final = Struct(">QIII")
 """A change's revision, the length of its key, and the `_stored_length` of its records before and after."""
 _NEVER_COMPACTED: Final = -1
+"""The revision of the last compaction in a store that has had none. Level 1 has no compactions."""
 
 
 class _Qkv3Footer(NamedTuple):
     time_ms: int
     last_lease_id: int
     leases: list[tuple[int, int, int, list[str]]]
-    """Each is a `LeaseRow` whose keys are texts."""
+    """For each lease: its id, its TTL in ms, the log's time at which it ends, and the texts of its keys."""
 
 
 _decode_qkv3_footer: Decode[_Qkv3Footer] = decoder(_Qkv3Footer)
@@ -74,11 +80,12 @@ def write_legacy_snapshot(keys: Keyspace, *, with_history: bool) -> Iterator[byt
     """Like `write_snapshot`, for a store below level 8.
 
     The store's flags choose the format instead of its level, because a store that has just loaded a snapshot of a later
-    level has that level's flags before it is told the level.
+    level has that level's flags before it is told the level. `has_versions` holds from level 2 on, `finishes_steps`
+    from level 3 on, and `saves_pages` from level 6 on.
     """
     if keys.finishes_steps:
         return _write_qkv5_to_qkv7(keys, with_history=with_history)
-    changes = keys.history.tail() if with_history else []
+    changes = keys.history.tail() if with_history else []  # These formats hold only the last few thousand changes.
     if keys.has_versions:
         return _write_qkv4(keys, changes)
     return _write_qkv3(keys, changes)
@@ -123,7 +130,8 @@ def read_qkv3(stream: ChunkStream) -> Keyspace:
 def _records_by_key(records_by_text: Iterator[tuple[bytes, bytes]]) -> tuple[RecordMap, bool]:
     """The map of QKV3's records, and whether any of their keys differs from its text.
 
-    Such a key may sort elsewhere than its text does, so it is inserted after the others have been loaded in order.
+    `of_sorted` needs the keys in order, but a spelled key may sort elsewhere than its text does. So the spelled keys
+    are put aside, and inserted after the others.
     """
     spelled = []
 
@@ -147,7 +155,7 @@ def _records_by_key(records_by_text: Iterator[tuple[bytes, bytes]]) -> tuple[Rec
 def _write_qkv4(keys: Keyspace, changes: list[KeyChange]) -> Iterator[bytes]:
     header = QKV4 + HEADER.pack(keys.revision, len(keys.records), len(changes))
     records = record_pieces(keys.records.freeze())
-    # `map` encodes the footer only when it is taken, which matters with a million keys on leases.
+    # The footer is gathered now, but `map` encodes it only when it is taken. It may list a million keys on leases.
     footer = map(frame_of, [_base_footer(keys)])
     return chunks_of(chain([header], records, map(_change_bytes, changes), footer))
 
@@ -170,6 +178,7 @@ def _base_footer(keys: Keyspace) -> BaseFooter:
 
 
 def _keyspace_of(revision: int, records: RecordMap, changes: list[KeyChange], footer: BaseFooter) -> Keyspace:
+    """The store of a loaded snapshot. All its changes become one block of the history, which keeps them in columns."""
     blocks = []
     if changes:
         columns = zip(*map(astuple, changes), strict=True)
@@ -220,6 +229,7 @@ def _read_past_record(stream: ChunkStream, stored_length: int) -> bytes | None:
 def _write_qkv5_to_qkv7(keys: Keyspace, *, with_history: bool) -> Iterator[bytes]:
     records = keys.records.freeze()
     history = FrozenHistory(keys.history if with_history else History(), keys.size, names_removals=keys.saves_pages)
+    # `ready` has the entries of the finished indexes, and `building` says how far each of the others has come.
     ready, building = keys.indexes.frozen()
     cutoffs = keys.cutoffs.after(history.floor) if with_history else []
 
@@ -248,11 +258,12 @@ def _timed_footer_pieces(
 ) -> Iterator[bytes]:
     """The frame of both footers, with a row for each index in place of the empty `timed_footer.indexes`.
 
-    There may be too many indexes to encode in one turn. So this function works out the frame's length in advance, and
-    then yields the rows one by one.
+    There may be too many indexes to encode in one turn, but a frame begins with its length. So this function works out
+    that length in advance, and then yields the rows one by one. The row of a ready index is (its key, None).
     """
-    # The empty list of indexes is the last byte of the encoding.
+    # The empty list of indexes is the last byte of the encoding, so replace that byte by the head of the real list.
     start = encode((footer, timed_footer))[:-1] + _collection_head(len(ready) + len(building), is_map=False)
+    # `key_bytes` is the encoded size of all keys. Beside its key, a row has an array's head and a None, as (None,) has.
     ready_bytes = ready.key_bytes + len(encode((None,))) * len(ready)
     building_rows = b"".join(map(encode, building))
     yield FRAME_LENGTH.pack(len(start) + ready_bytes + len(building_rows)) + start

@@ -1,6 +1,9 @@
 """What all formats of the store's snapshot have in common: their names, the header, the records and the footer.
 
 snapshot.py writes and reads today's snapshots with these parts, and legacy_snapshots.py those of levels 1 to 7.
+
+A later format does not replace an earlier one from QKV5 on. A store uses the simplest format that can hold it, so even
+today's servers write QKV5 if they have no deadlines, indexes or compressed pages (`choose_magic`).
 """
 
 from __future__ import annotations
@@ -31,15 +34,16 @@ QKV4: Final = b"QKV4"
 QKV5: Final = b"QKV5"
 """From level 3 on: the history in blocks."""
 QKV6: Final = b"QKV6"
-"""From level 4 on: QKV5 with a `TimedFooter` too."""
+"""From level 4 on: QKV5 with a `TimedFooter` too, for deadlines and indexes."""
 QKV7: Final = b"QKV7"
 """From level 6 on: QKV6 with compressed pages and the entries of indexes."""
 QKV8: Final = b"QKV8"
-"""From level 8 on: long lists, followed by QKV5, QKV6 or QKV7."""
+"""From level 8 on: the lists of leases, large deletes and indexes, followed by a whole QKV5, QKV6 or QKV7."""
 
 MAGIC_BYTES: Final = 4
 HEADER: Final = Struct(">QQI")
-"""Follows the magic: the store's revision, the number of keys, and the number of items in the history."""
+"""Follows the magic: the store's revision, the number of keys, and the number of blocks in the history. QKV3 and QKV4
+have the number of changes there."""
 FRAME_LENGTH: Final = Struct(">I")
 """A *frame* is a length, followed by so many bytes of MessagePack."""
 _PAIR_LENGTHS: Final = Struct(">II")
@@ -49,9 +53,11 @@ class BaseFooter(NamedTuple):
     """The whole footer of QKV4, and the first part of every later one."""
 
     time_ms: int
+    """The log's time, by which leases end."""
     last_lease_id: int
     leases: list[LeaseRow]
     compacted: int
+    """The revision of the last compaction, or -1."""
 
 
 class Footer(NamedTuple):
@@ -59,36 +65,45 @@ class Footer(NamedTuple):
 
     base: BaseFooter
     deletes: list[PendingDelete]
+    """The large deletes in progress."""
     history_start: tuple[int, Tombstones] | None
-    """The history's floor, and its tombstones for the removals up to there."""
+    """The revision after which the history has every change, and a rough record of the removals up to there."""
     owners: list[OwnerRow]
+    """Each client with limited rights that owns leases, with their ids."""
 
 
 class TimedFooter(NamedTuple):
     """What level 4 has added to the footer: the state of expiry (state/overdue.py), and the indexes."""
 
     wall_ms: int
+    """The cluster's time, by which keys expire."""
     overdue_ms: int
+    """While expired keys wait for their removal, reads hide those with a deadline up to this time. Otherwise 0."""
     cutoffs: list[tuple[int, int]]
+    """Pairs of a past revision and the `overdue_ms` from then on, so that reads of the past hide the same keys."""
     indexes: list[IndexRow]
+    """For each index: the key of its definition, and the row with which its build goes on, or None if it is ready."""
 
 
 def choose_magic(
     keys: Keyspace, ready: FrozenMaps, building: list[IndexRow], cutoffs: list[tuple[int, int]], *, with_history: bool
 ) -> bytes:
-    """The simplest of QKV5, QKV6 and QKV7 that can hold a store with these indexes and cutoffs."""
+    """The simplest of QKV5, QKV6 and QKV7 that can hold a store.
+
+    ready, building: its finished indexes, and those that are being built. cutoffs: as in `TimedFooter`.
+    """
     # A snapshot without the history is made for comparing replicas. It must have no pages, because every server
-    # packs its own.
+    # packs its own. `saves_pages` holds from level 6 on.
     may_have_pages = keys.saves_pages and with_history
     if may_have_pages and (ready or keys.records.has_pages()):
         return QKV7
-    if keys.records.timed_count or cutoffs or ready or building:
+    if keys.records.timed_count or cutoffs or ready or building:  # `timed_count` is the number of keys with a deadline.
         return QKV6
     return QKV5
 
 
 def wide_integer(number: int) -> bytes:
-    """A number in MessagePack's widest form, which always has nine bytes."""
+    """A number in MessagePack's widest form of nine bytes, so that its length does not depend on its value."""
     return b"\xcf" + number.to_bytes(8)
 
 

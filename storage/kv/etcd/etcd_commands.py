@@ -7,13 +7,18 @@ The work of each is bounded: a large range is read in pages and deleted in steps
 becomes the result `Refusal`. Some requests are Quorate's own: they load keys from another store, raise the revision, or
 ask for deadlines and revisions.
 
-A delete is answered with a `DeleteStep`, whose `next` tells the caller how to go on:
+A delete removes only as many keys as fit into one *step*. If keys are left, it adds a `PendingDelete` to `keys.sweeps`,
+and this *sweep* removes them with later entries of the log. The answer is a `DeleteStep`. Until its `next` is empty,
+the caller sends the delete again with `next` as the start of the range. `next` can be:
 
-- It is empty if the delete is complete.
-- It is the range's start if the delete could not begin, so the caller sends the same range again.
-- It is the range's end if a sweep removes the rest. The caller then sends the empty range at that end until the sweep
-  is over.
-- It is a key in between if the store has no sweep for the rest, as below level 3. The caller deletes from there.
+- The range's start, if the delete could not begin.
+- The range's end, if a sweep removes the rest. The caller's range is then empty, and only polls for the sweep's end.
+- A key in between, if the rest has no sweep, so the caller has to delete it. That happens below level 3, and below
+  level 8 if there are too many sweeps.
+
+Queues complicate this. A delayed or claimed item is *overdue* from its deadline until a step moves it to its queue, and
+no read or delete sees it meanwhile. So the item would outlive a delete of its queue. But an overdue item is dropped if
+a sweep covers it, and therefore even a small delete gets a sweep while there are such items.
 """
 
 from __future__ import annotations
@@ -50,13 +55,16 @@ _EARLIER_SWEEPS_MAX = 1_024
 SWEPT_KEYS_MAX: Final = 2_048
 """The keys in each later step of a large delete, from level 4 on."""
 STEP_VALUE_BYTES_MAX: Final = 8 << 20
-"""From level 7 on, a step of a delete ends with the key at which its values reach this size. Each is unpacked, and the
-history keeps it that way. Values of _SHARED_BYTES or more do not count, because the store does not compress them."""
+"""From level 7 on, a step of a delete ends with the key at which its values reach this size. Each deleted value is
+decompressed, and stays so in the history, so a delete takes memory before it frees any."""
 _SHARED_BYTES: Final = 17 << 10
+"""A record of this size does not count towards that limit. The store has not compressed it, so the history shares the
+same bytes."""
 STEP_KEYS_MIN: Final = min(
     TXN_ANSWER_BYTES_MAX // (DELETED_KEY_WEIGHT * KEY_BYTES_MAX), STEP_VALUE_BYTES_MAX // _SHARED_BYTES
 )
-"""A step that ends by the size of its keys or of its values has at least so many keys."""
+"""A step that ends by the size of its keys or of its values has at least so many keys. By this number, the loader of a
+snapshot recognizes the revisions at which a large delete may have begun."""
 LISTED_LEASE_KEYS_MAX = 131_072
 _CHOSEN_IDS_FROM: Final = 1 << 52
 """Where generated lease ids start: far above those that users choose, yet exact in JavaScript."""
@@ -68,7 +76,7 @@ def sweeps_max(level: int) -> int:
 
 
 class EtcdKv:
-    """etcd's side of one store. revoke: ends a lease now."""
+    """Answers etcd's requests on one store. revoke: the store's function that ends a lease at once."""
 
     def __init__(self, keys: Keyspace, revoke: Callable[[LeaseRecord], None]) -> None:
         self.keys = keys
@@ -98,8 +106,10 @@ class EtcdKv:
 
     def read(self, query: etcd.Query) -> etcd.Result:
         """The result of a query."""
-        if not self.keys.has_versions:
+        if not self.keys.has_versions:  # Records have etcd's versions only from level 2 on.
             return etcd.Refusal(*etcd.LEVEL_TOO_LOW)
+        # etcd has no revision 0, and a query cannot raise the revision. So the gateway answers this refusal with a
+        # command, and asks again. A request for deadlines is Quorate's own, and works at revision 0.
         if not self.keys.revision and not isinstance(query, etcd.DeadlinesRequest):
             return etcd.Refusal(*etcd.NOT_BEGUN)
         if isinstance(query, etcd.TxnRequest) and not etcd.is_read_only(query):
@@ -124,49 +134,51 @@ class EtcdKv:
         record = keys.record(put.key) if put.prev_kv or put.ignore_value or put.ignore_lease else None
         before = None if record is None else keys.key_value(put.key, record)
         value, lease = value_and_lease(put, before)
-        if keys.indexes.of_table:
+        if keys.indexes.of_table:  # This is empty unless some table has an index.
             check_unique(keys, {put.key: value})
         keys.put(keys.revision + 1, put.key, value, lease)
         return etcd.PutResponse(self._header(), before if put.prev_kv else None)
 
     def _delete(self, request: etcd.DeleteRangeRequest) -> etcd.Result:
+        """Take the first step of a delete, or answer a caller that asks whether its sweep is over."""
         keys = self.keys
         rules.check_key(request.key)
         span = start, end = span_of(request.key, request.range_end)
         if start == end and any(sweep.end == end for sweep in keys.sweeps):  # The caller waits for its sweep.
             return etcd.DeleteStep(etcd.DeleteRangeResponse(self._header()), end)
         if start < end and not is_one_key(span) and restores_of(keys).closes(span):
-            # The restore would bring some of the keys back. Nothing is removed, and the client asks again.
+            # An instance in the range is being restored, which would bring deleted keys back. So the caller waits.
             return etcd.DeleteStep(etcd.DeleteRangeResponse(self._header()), start)
         # A delete that returns the old values has to fit into one step, so index entries do not end that step.
         room = maxsize if request.prev_kv else keys.indexes.step_limit(is_first=True)
         doomed, following = self._step(span, room, with_values=request.prev_kv)
         if following and request.prev_kv:
-            # It is refused before anything is removed, because the answers of all steps together would have no bound.
+            # The old values do not fit into one answer, and those of all steps together would have no bound.
             raise EtcdError(etcd.INVALID_ARGUMENT, frozen_texts.PREV_KV_TOO_LARGE)
-        has_room = len(keys.sweeps) < sweeps_max(keys.level)
-        if not has_room and keys.level >= SCHEDULER_LEVEL and (following or keys.may_have_items_due(span)):
-            # Nothing is removed. Clients of every release continue with `next`, and so they ask again.
+        can_add_sweep = len(keys.sweeps) < sweeps_max(keys.level)
+        if not can_add_sweep and keys.level >= SCHEDULER_LEVEL and (following or keys.may_have_items_due(span)):
+            # The delete needs a sweep, so it has to wait until another has ended. Clients of every release ask again.
             return etcd.DeleteStep(etcd.DeleteRangeResponse(self._header()), start)
         before = [keys.key_value(*pair) for pair in doomed.items()] if request.prev_kv else []
         keys.remove_records(keys.revision + 1, doomed)
         deleted = len(doomed)
-        # A delete does not see the overdue items of queues. A sweep over the whole range keeps them from returning.
-        if keys.may_have_items_due(span) and has_room:
+        # Overdue items may lie anywhere in the range, also in the part that is done, so their sweep covers all of it.
+        if keys.may_have_items_due(span) and can_add_sweep:
             following = start
-        if following and keys.finishes_steps and has_room:
+        if following and keys.finishes_steps and can_add_sweep:  # `finishes_steps` holds from level 3 on.
             # A sweep removes the rest, and the answer already counts those keys.
             keys.sweeps.append(PendingDelete(following, end, keys.revision))
             deleted, following = deleted + keys.count((following, end)), end
         return etcd.DeleteStep(etcd.DeleteRangeResponse(self._header(), deleted, before), following)
 
     def sweep(self, most: int) -> None:
-        """Take the next step of a large delete. Keys that were written after its first step stay."""
+        """Take a step of the first sweep, over at most `most` keys. Keys that were written after its delete stay."""
         keys, sweep = self.keys, self.keys.sweeps[0]
-        if keys.has_items_due:  # The sweep cannot see those, and has to last until they have been dropped.
+        if keys.has_items_due:  # The sweep must last until the overdue items in its range have been dropped.
             return
         visited, following = self._step(sweep[:2], keys.indexes.step_limit(), with_values=False, most=most)
         keys.remove_records(keys.revision + 1, {key: old for key, old in visited.items() if sweep.takes(key, old)})
+        # Note the range of this step, so that a fetch at an earlier revision can tell that it was half deleted then.
         keys.note_step(sweep._replace(end=following or sweep.end))
         del keys.sweeps[0]
         if following:
@@ -179,7 +191,9 @@ class EtcdKv:
     ) -> tuple[dict[bytes, bytes], bytes]:
         """The records that one step of a delete visits, and the key after them if there is one.
 
-        room: how much the step may cost in indexes (`Indexes.step_cost`).
+        A step ends at the first of four limits: `most` keys, `room` for the index entries that go with those keys,
+        STEP_VALUE_BYTES_MAX, and the size of an answer or of a watcher's frame. with_values: whether the answer has the
+        old values. They then count towards its size instead of STEP_VALUE_BYTES_MAX.
         """
         visited: dict[bytes, bytes] = {}
         size, most = 0, min(most, etcd.VISITS_MAX)
@@ -208,7 +222,7 @@ class EtcdKv:
 
     def _raise(self, request: etcd.RaiseRevision) -> etcd.Result:
         keys = self.keys
-        if request.revision > REVISION_MAX // 2:
+        if request.revision > REVISION_MAX // 2:  # The other half is left for the changes to come.
             raise EtcdError(etcd.INVALID_ARGUMENT, frozen_texts.REVISION_TOO_HIGH.format(REVISION_MAX // 2))
         keys.revision = max(keys.revision, request.revision)
         return etcd.Revisions(keys.revision, max(keys.compacted, 0))
@@ -219,7 +233,9 @@ class EtcdKv:
             rules.check_load(request, self.keys.value_bytes_max)
             for kv in request.kvs:
                 check_lease(self.keys, kv.lease)
-            # Large deletes would take the loaded keys for old keys.
+            # Loaded keys bring their old revisions along, so a sweep would take them for keys from before its delete.
+            # From level 8 on, the load is refused. Below that level, it cancels the sweeps, and `history.end` tells the
+            # backups that the history does not describe this change.
             if self.keys.sweeps and self.keys.level < SCHEDULER_LEVEL:
                 self.keys.history.end()
                 self.keys.sweeps.clear()
@@ -258,8 +274,9 @@ class EtcdKv:
             size += len(key) + len(kv.value)
             if rules.passes(request, kv):
                 kvs.append(kv)
-        # `note_page` keeps a frozen view of the revision from the first page to the last. A read of one key leaves that
-        # view alone, because a sorted range fetches its values in this way and still needs it.
+        # From the first page to the last, `note_page` keeps a frozen copy of the records, a *view*, so that the read
+        # can go on when the history drops its revision. A page for one key must not close that view, because the
+        # gateway fetches the values of a long sorted range by such pages, one key after the other.
         if request.range_end:
             keys.note_page(revision, is_first=not query.start, has_next=bool(following) and len(kvs) < needed)
         return etcd.RangePage(keys.revision, kvs, 0 if query.start else keys.count((start, end), revision), following)
@@ -267,8 +284,9 @@ class EtcdKv:
     def _check_read(self, key: bytes, revision: int, *, has_begun: bool = False) -> None:
         """Raise EtcdError unless the store can be read at this revision, where 0 is the present.
 
-        has_begun: the read continues an earlier one. A compaction does not stop it then, as long as the history or a
-        frozen view still has the revision.
+        A new read is refused if its revision is in the future, is compacted, or is below the history's `floor`, which
+        is the oldest revision that this server can work out. With `has_begun`, the read continues an earlier one. A
+        compaction does not stop it then, and neither does the floor if a frozen view has the revision.
         """
         rules.check_key(key)
         if revision > 0 and not (has_begun and revision in self.keys.history.views):
@@ -281,18 +299,21 @@ class EtcdKv:
         keys = self.keys
         if len(request.keys) > LIST_LIMIT_MAX:
             raise EtcdError(etcd.INVALID_ARGUMENT, f"quorate: ask for the deadlines of {LIST_LIMIT_MAX} keys at most")
+        # This request follows the page that has listed its keys. Only the revision is checked, so any key will do.
         self._check_read(b"\0", request.revision, has_begun=True)
         if request.revision in keys.history.views:  # the history may have dropped this revision
             records = keys.history.views.read(request.revision).get_all(request.keys)
         else:
             records = [keys.record(key, max(request.revision, 0)) for key in request.keys]
         deadlines = [*map(keys.wall_deadline, records)]
+        # Both give the time up to which reads hide overdue keys, then or now. It is 0 if there are no such keys.
         has_overdue = bool(keys.cutoffs.at(request.revision) if request.revision > 0 else keys.overdue_ms)
         return etcd.DeadlinesResponse(self._header(), deadlines, keys.records.timed_count, keys.wall_ms, has_overdue)
 
     def _revisions(self, _: etcd.RevisionsRequest) -> etcd.Result:
-        # A watch can begin before the oldest change in the history, as far back as removals are remembered. It is
-        # refused later, and only if its own keys have changed.
+        # The history keeps a rough record of removals, its tombstones, for longer than the changes themselves. With
+        # those, a server can tell that a watch has missed nothing. So a watch may begin after `since`, where the
+        # tombstones begin. It is refused later, and only if a change of its own keys has been dropped.
         since = self.keys.history.tombstones.since
         return etcd.Revisions(self.keys.revision, max(self.keys.compacted, since + 1 if since else 0))
 
@@ -333,7 +354,8 @@ class EtcdKv:
         keys = lease.keys if request.keys else {}
         if len(keys) > LISTED_LEASE_KEYS_MAX or sum(map(len, keys)) > TXN_ANSWER_BYTES_MAX:
             raise EtcdError(etcd.INVALID_ARGUMENT, "quorate: the lease has too many keys to list: ask without them")
-        # Rounded down, and some time has passed since the last entry: a new lease of 10 s has 9 left, as in etcd.
+        # `time_ms` is the time of the log's last entry, and the 1 ms stands for what has passed since. So a new lease
+        # of 10 s has 9 s left after rounding down, as in etcd.
         left_s = (lease.ends_ms - self.keys.time_ms - 1) // 1000
         return etcd.LeaseTimeToLiveResponse(self._header(), lease.id, left_s, lease.ttl_ms // 1000, list(keys))
 

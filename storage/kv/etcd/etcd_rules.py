@@ -3,6 +3,8 @@
 The `check_` functions refuse what no store would take. A request with several errors gets the one that etcd would
 report. `holds` evaluates a comparison, `put_of_update` recognizes the most frequent transaction, and the functions at
 the end filter and sort the keys of a range.
+
+Some rules look odd, but they copy what etcd does, so that its clients get the same answers here.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ from storage.kv.messages.protocol import TXN_OPS_MAX, VALUE_BYTES_MAX, put_error
 from storage.kv.state.records import REVISION_MAX
 from transport import frozen_texts
 
-# In the order of SortTarget, CompareTarget and CompareResult.
+# These three are indexed by SortTarget, CompareTarget and CompareResult.
 _SORTED_BY: Final = tuple(map(attrgetter, ("key", "version", "create_revision", "mod_revision", "value")))
 _COMPARED: Final = tuple(map(attrgetter, ("version", "create_revision", "mod_revision", "value", "lease")))
 _TESTS: Final = (eq, gt, lt, ne)
@@ -41,6 +43,7 @@ def check_load(load: etcd.LoadRequest, bytes_max: int) -> None:
     """Raise EtcdError if every store refuses this load."""
     if len(load.kvs) > etcd.LOAD_KEYS_MAX:
         raise EtcdError(*etcd.TOO_MANY_OPS)
+    # A load must raise the store's revision, and leave half of all revisions for the changes to come.
     if not load.after < load.revision <= REVISION_MAX // 2:
         raise EtcdError(etcd.INVALID_ARGUMENT, frozen_texts.BAD_LOAD_REVISION.format(REVISION_MAX // 2))
     for kv in load.kvs:
@@ -59,9 +62,11 @@ def check_key(key: bytes) -> None:
 
 def check_txn(txn: etcd.TxnRequest, bytes_max: int = VALUE_BYTES_MAX) -> None:
     """Raise EtcdError if every store refuses this transaction, for an error in any branch."""
+    # This asks whether there is a part beyond the limit, without going through all parts of a huge transaction.
     if [*islice(etcd.parts_of(txn), etcd.NESTED_OPS_MAX, etcd.NESTED_OPS_MAX + 1)]:
         raise EtcdError(*etcd.TOO_MANY_OPS)
     _check_parts(txn, TXN_OPS_MAX, bytes_max)
+    # These are called only for the errors that they raise.
     _writes(txn.success)
     _writes(txn.failure)
 
@@ -69,7 +74,8 @@ def check_txn(txn: etcd.TxnRequest, bytes_max: int = VALUE_BYTES_MAX) -> None:
 def put_of_update(txn: etcd.TxnRequest) -> etcd.PutRequest | None:
     """The put of a transaction in the form that Kubernetes sends for an update; None for any other form.
 
-    That form compares one key. It puts one key if the comparison holds, and otherwise reads at most one key.
+    That form compares one key. It puts one key if the comparison holds, and otherwise reads at most one key. Callers
+    take a short cut for it, so an empty key, a range, a past revision or a put that needs the old pair rules it out.
     """
     if len(txn.compare) != 1 or len(txn.success) != 1 or len(txn.failure) > 1:
         return None
@@ -85,13 +91,17 @@ def put_of_update(txn: etcd.TxnRequest) -> etcd.PutRequest | None:
 
 
 def _check_parts(txn: etcd.TxnRequest, room: int, bytes_max: int) -> None:
-    """Check each part. As in etcd, a nested transaction may have only as many parts as its parents have left."""
+    """Check each comparison and operation.
+
+    room: how long each of the transaction's three lists may be. As in etcd, the longest list uses up that much room,
+    and a nested transaction gets what is left.
+    """
     room -= max(len(txn.compare), len(txn.success), len(txn.failure))
     if room < 0:
         raise EtcdError(*etcd.TOO_MANY_OPS)
     for part in (*txn.compare, *map(etcd.operation_of, txn.success + txn.failure)):
         match part:
-            case None:
+            case None:  # The operation has no field set, for which etcd gives this error.
                 raise EtcdError(*etcd.KEY_NOT_FOUND)
             case etcd.TxnRequest():
                 _check_parts(part, room, bytes_max)
@@ -105,7 +115,8 @@ def _writes(branch: list[etcd.RequestOp]) -> tuple[set[bytes], list[Span]]:
     """What a branch may put and delete. Raises EtcdError if it may put a key twice, or put and delete it."""
     ops = [*map(etcd.operation_of, branch)]
     puts: set[bytes] = set()
-    # Here etcd takes an open end for the key "\0", so it allows a put into such a range.
+    # A `range_end` of "\0" means "to the end of all keys". But etcd's check reads it as an ordinary key, so that range
+    # is empty here, and a put into it is allowed.
     deletes = [(op.key, op.range_end or op.key + b"\0") for op in ops if isinstance(op, etcd.DeleteRangeRequest)]
 
     def add(keys: Iterable[bytes]) -> None:
@@ -125,8 +136,12 @@ def _writes(branch: list[etcd.RequestOp]) -> tuple[set[bytes], list[Span]]:
 
 
 def holds(compare: etcd.Compare, kvs: Iterable[KeyValue]) -> bool:
-    """Whether a comparison holds for all keys of its range. An empty range has zeros for numbers, and no value."""
+    """Whether a comparison holds for all keys of its range.
+
+    If the range has no key, a number such as the version counts as 0, and every comparison of the value fails.
+    """
     field, test = _COMPARED[compare.target], _TESTS[compare.result]
+    # A `Compare` has its operand in a field with the same name as the key's field that it is compared with.
     operand, is_empty = field(compare), True
     for kv in kvs:
         if not test(field(kv), operand):
@@ -139,13 +154,17 @@ def holds(compare: etcd.Compare, kvs: Iterable[KeyValue]) -> bool:
 
 
 def keys_needed(request: RangeRequest) -> int:
-    """The number of matching keys to read for the answer. One beyond the limit shows that there are more."""
+    """The number of matching keys to read for the answer.
+
+    Keys are read in rising order, so any other order needs all of them. Otherwise the limit is enough, with one more
+    key to show whether there are more.
+    """
     if request.count_only:
         return 0
     if request.sort_target == etcd.SortTarget.KEY:
         needs_all = request.sort_order == SortOrder.DESCEND
     else:
-        # With a target but neither order nor filter, etcd sorts only the first keys.
+        # With a target but neither an order nor a filter, etcd applies the limit first, and sorts only those keys.
         filters = (
             request.min_mod_revision,
             request.max_mod_revision,
@@ -162,7 +181,7 @@ def needs_values(request: RangeRequest) -> bool:
 
 
 def passes(request: RangeRequest, kv: KeyValue) -> bool:
-    """Whether a key passes the filters."""
+    """Whether a key passes the request's filters by revision. A maximum of 0 sets no limit."""
     if not request.min_mod_revision <= kv.mod_revision <= (request.max_mod_revision or maxsize):
         return False
     return request.min_create_revision <= kv.create_revision <= (request.max_create_revision or maxsize)
@@ -175,7 +194,7 @@ def best(request: RangeRequest, kvs: list[KeyValue]) -> list[KeyValue]:
 
 
 def arranged(request: RangeRequest, kvs: list[KeyValue], count: int, revision: int) -> etcd.RangeResponse:
-    """The answer, from the keys that were needed."""
+    """The answer, made of the keys that `keys_needed` has asked for. count: how many keys the whole range has."""
     kvs = best(request, kvs)
     more = 0 < request.limit < len(kvs)
     if more:

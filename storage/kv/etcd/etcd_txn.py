@@ -1,10 +1,13 @@
 """One transaction of etcd's API, from its comparisons to its commit.
 
 1. All comparisons, nested ones too, see the state before the transaction. They choose the operations.
-2. The chosen operations are checked, and then done in order. Each sees what those before it did.
-3. Work and answer are bounded. A transaction that exceeds a bound is undone, the same on every server.
+2. The chosen operations are checked, and then done in order. Each sees what those before it did, because they change
+   the store's records at once. The revision, the history, the leases and the indexes follow only at the commit.
+3. The keys that a transaction visits and the bytes of its answer are limited. If it exceeds a limit, or would put a
+   duplicate into a unique index, the records are changed back. That happens alike on every server.
 4. A read at a given revision is checked but left empty, and the gateway fills it in (actors/etcd/store_client.py).
-   Answers are replicated with the sessions, so they must not depend on how much history a server has.
+   Servers keep different amounts of history. But they all store the answer in the client's session, in case the command
+   is sent again, so that answer must not depend on the history.
 
 The `check_` functions and `value_and_lease` also serve the single requests of etcd_commands.py.
 """
@@ -40,7 +43,7 @@ class _Branch(NamedTuple):
 
 
 def check_revision(keys: Keyspace, revision: int) -> None:
-    """Raise EtcdError unless a read at this revision is allowed."""
+    """Raise EtcdError if a revision is in the future, or before the last compaction. 0 stands for the present."""
     if revision > keys.revision:
         raise EtcdError(*etcd.FUTURE_REVISION)
     if revision and revision < keys.compacted:
@@ -60,7 +63,7 @@ def check_unique(keys: Keyspace, writes: Mapping[bytes, bytes | None]) -> None:
 
 
 def value_and_lease(put: etcd.PutRequest, before: KeyValue | None) -> tuple[bytes, int]:
-    """What a put writes. Raises EtcdError if it keeps something of a key that is not there."""
+    """The value and the lease that a put writes. Raises EtcdError if it is to keep either, but the key is not there."""
     if before is not None:
         value = before.value if put.ignore_value else put.value
         lease = before.lease if put.ignore_lease else put.lease
@@ -71,12 +74,12 @@ def value_and_lease(put: etcd.PutRequest, before: KeyValue | None) -> tuple[byte
 
 
 class EtcdTransaction:
-    """A transaction in progress.  It changes records at once; revision, history and leases follow at its commit."""
+    """One run of one transaction. sweeps_max: gives the most pending deletes that a store may have at a level."""
 
     def __init__(self, keys: Keyspace, sweeps_max: Callable[[int], int]) -> None:
         self._keys, self._sweeps_max = keys, sweeps_max
         self._sweeps: list[PendingDelete] = []
-        """The pending deletes that the commit adds to the store. `sweeps_max` gives their limit at a level."""
+        """The pending deletes that the commit adds to the store, for the reason that `_delete` gives."""
         self._changes: list[tuple[bytes, bytes | None, bytes | None, int]] = []
         """For each change: the key, its records before and after, and its lease."""
         self._visits = 0
@@ -84,7 +87,7 @@ class EtcdTransaction:
 
     def run(self, request: etcd.TxnRequest) -> etcd.TxnResponse:
         """Do all of it, or raise EtcdError and change nothing."""
-        # Kubernetes updates a key with one comparison and one put, which has a short cut if the comparison holds.
+        # Kubernetes updates a key with one comparison and one put. If that comparison holds, take a short cut.
         put = rules.put_of_update(request)
         if put and self._holds_for_key(request.compare[0]):
             return self._update(put)
@@ -93,7 +96,8 @@ class EtcdTransaction:
         self._check([*_operations(branch)])
         try:
             response = self._do(branch)
-            if self._keys.indexes.of_table:
+            if self._keys.indexes.of_table:  # This is empty unless some table has an index.
+                # The indexes still show the state before the transaction. A deleted key gets the value None.
                 check_unique(self._keys, {key: after and value_of(after) for key, _, after, _ in self._changes})
         except EtcdError:
             self._undo()
@@ -110,7 +114,7 @@ class EtcdTransaction:
         )
 
     def _update(self, put: etcd.PutRequest) -> etcd.TxnResponse:
-        """The most frequent transaction, without the steps that cannot matter to it."""
+        """Carry out a transaction of one put. Whatever can fail comes before the write, so nothing needs an undo."""
         rules.check_put(put, self._keys.value_bytes_max)
         check_lease(self._keys, put.lease)
         if self._keys.indexes.of_table and not put.ignore_value:
@@ -120,6 +124,7 @@ class EtcdTransaction:
         return etcd.TxnResponse(response.header, True, [ResponseOp(response_put=response)])
 
     def _choose(self, txn: etcd.TxnRequest) -> _Branch:
+        """Evaluate the comparisons, and those of the nested transactions in the chosen branch (rule 1)."""
         succeeded = all(
             rules.holds(compare, self._read(compare, with_values=compare.target == etcd.CompareTarget.VALUE))
             for compare in txn.compare
@@ -128,7 +133,7 @@ class EtcdTransaction:
         return _Branch(succeeded, [self._choose(op) if isinstance(op, etcd.TxnRequest) else op for op in ops])
 
     def _check(self, ops: list[etcd.Operation]) -> None:
-        """Raise EtcdError for an operation that cannot succeed. The error of a put comes before that of a range."""
+        """Raise EtcdError for an operation that cannot succeed. As in etcd, all puts are checked before the ranges."""
         for op in ops:
             if isinstance(op, etcd.PutRequest):
                 if (op.ignore_value or op.ignore_lease) and self._keys.record(op.key) is None:
@@ -164,7 +169,7 @@ class EtcdTransaction:
         return etcd.PutResponse(self._header(), old if put.prev_kv else None)
 
     def _range(self, request: etcd.RangeRequest) -> etcd.RangeResponse:
-        if request.revision > 0:  # rule 4
+        if request.revision > 0:  # The gateway fills in a read at a given revision (rule 4).
             return etcd.RangeResponse(self._header())
         read = self._read(request, with_values=rules.needs_values(request))
         kvs = [*islice((kv for kv in read if rules.passes(request, kv)), rules.keys_needed(request))]
@@ -173,12 +178,14 @@ class EtcdTransaction:
 
     def _delete(self, request: etcd.DeleteRangeRequest) -> etcd.DeleteRangeResponse:
         kvs = [*self._read(request, with_values=request.prev_kv)]
-        # `_read` has already counted each key once.
+        # A deleted key counts DELETED_KEY_WEIGHT times, and `_read` has already counted it once.
         self._spend(0, (DELETED_KEY_WEIGHT - 1) * sum(len(kv.key) for kv in kvs))
         self._changes += [(kv.key, self._keys.records.delete(kv.key), None, 0) for kv in kvs]
         span = span_of(request.key, request.range_end)
         if self._keys.may_have_items_due(span):
-            # This delete does not see overdue items, so a pending delete has to keep them from returning to a queue.
+            # A delayed or claimed item is hidden from its deadline until a step moves it to its queue, so it would
+            # outlive this delete. The step drops the item instead if a pending delete covers it. If the store has no
+            # room for another pending delete, the transaction fails, or goes on without one below level 8.
             if len(self._keys.sweeps) + len(self._sweeps) < self._sweeps_max(self._keys.level):
                 self._sweeps.append(PendingDelete(*span, self._keys.revision))
             elif self._keys.level >= SCHEDULER_LEVEL:
@@ -188,7 +195,7 @@ class EtcdTransaction:
     def _read(
         self, part: etcd.Compare | etcd.RangeRequest | etcd.DeleteRangeRequest, *, with_values: bool
     ) -> Iterator[KeyValue]:
-        """The keys of a comparison or an operation. Each counts against the bounds when it is taken."""
+        """The keys of a comparison or an operation. Only those that the caller takes count against the limits."""
 
         def visit(pair: tuple[bytes, bytes]) -> KeyValue:
             kv = self._keys.key_value(*pair, with_value=with_values)
@@ -199,7 +206,7 @@ class EtcdTransaction:
         return map(visit, self._keys.pairs(span_of(part.key, part.range_end)))
 
     def _spend(self, visits: int, size: int) -> None:
-        """Count visited keys and bytes against the transaction's bounds (rule 3)."""
+        """Count visited keys and bytes against the transaction's limits (rule 3)."""
         self._visits += visits
         self._bytes += size
         if self._visits > etcd.VISITS_MAX or self._bytes > TXN_ANSWER_BYTES_MAX:
@@ -220,6 +227,7 @@ class EtcdTransaction:
                 self._keys.records.put(key, before)
 
     def _commit(self) -> None:
+        """Raise the revision if a key has changed, and tell the history, the leases and the indexes of the changes."""
         keys = self._keys
         keys.revision += bool(self._changes)
         if self._sweeps:
@@ -231,6 +239,7 @@ class EtcdTransaction:
 
 
 def _operations(branch: _Branch) -> Iterator[etcd.Operation]:
+    """The operations of a branch in order, with those of its nested branches."""
     for step in branch.steps:
         if isinstance(step, _Branch):
             yield from _operations(step)

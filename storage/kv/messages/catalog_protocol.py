@@ -1,6 +1,8 @@
 """The query with which the status page and the metrics look at replicated classes.
 
-storage/kv/tables/catalog.py answers it.
+Servers know no classes, so storage/kv/tables/catalog.py works out the answer from the layout of the keys. An answer is
+one page of either rows or *groups*. A group is one line that stands for all keys of a class, an instance or a field. A
+queue has a group for each state of its items.
 """
 
 from __future__ import annotations
@@ -19,10 +21,12 @@ Kind: TypeAlias = Literal["name", "value", "table", "ready", "delayed", "claimed
 class Browse(Struct, tag="list_catalog", array_like=True, frozen=True):
     """Ask for a page of what lies under a prefix.
 
-    of: "names" are classes or instances, "fields" are those of instances, and "queues" are only their queues.
-    within: the prefixes that a client needs a right to. All other keys count as absent.
-    start: the first key of the page; "" for the first one or, with `reverse`, the last.
-    reverse: the page ends before `start`. It is in ascending order too.
+    of: what to list. "names" gives a group for each class or instance, "fields" one for each field of the instances,
+        and "queues" the same for their queues alone. "rows" gives the keys themselves.
+    within: the prefixes that the client may read, which the gateway checks. All other keys count as absent.
+    start: the first key of the page, or "" for the first page.
+    reverse: for "names" and "rows", ask for the page that ends before `start`, or for the last page if that is "". The
+        page itself is still in ascending order.
     """
 
     of: Literal["names", "fields", "queues", "rows"]
@@ -46,7 +50,8 @@ class CatalogRow(Struct, array_like=True, frozen=True):
     deadline_ms: int = 0
     failure: tuple[str, int] | None = None
     first_revision: int = 0
-    """For a job with a key, the revision at which the first of the jobs that it has replaced began to wait."""
+    """A job with a key replaces the waiting job with the same key. This is the revision at which the first job of that
+    chain began to wait, or 0 for any other row."""
 
     @property
     def waits_since(self) -> int:
@@ -55,22 +60,23 @@ class CatalogRow(Struct, array_like=True, frozen=True):
 
 
 class CatalogGroup(Struct, array_like=True, frozen=True):
-    """The keys of a class, an instance or a field. For items in any state, `prefix` is that of the ready ones."""
+    """The keys of a class, an instance or a field. All groups of a queue have the prefix of its ready items."""
 
     prefix: str
     kind: Kind
     count: int
+    """How many keys the group has."""
     first: CatalogRow | None = None
     """The value of a plain field, a sample of a table, or the job that has waited longest."""
     retried: int = 0
-    """At least so many of these items have failed before. Only the first ones are looked at."""
+    """How many of the group's first items have failed before. The others are not looked at, so there may be more."""
 
 
 class Catalog(Struct, tag="catalog", array_like=True):
     """The answer to `Browse`.
 
-    previous, next: the `start` of the pages around it, or "".
-    total, before: how many rows there are, and how many of them come before this page.
+    previous, next: the `start` for the page before, with `reverse`, and for the page after; "" if there is none.
+    total, before: for "rows", how many rows there are, and how many of them come before this page.
     """
 
     revision: int

@@ -4,7 +4,16 @@ A client fetches what it needs at one revision and computes its writes. The stor
 still holds (storage/kv/tables/commits.py). A range is the keys from its start up to, but not including, its end.
 
 A message never gains a field once it is released, because servers of two releases apply the same log. So each new
-feature has brought a subclass with a tag of its own, and each subclass can do everything that its base can.
+feature has brought a subclass with a tag of its own, which adds to the class before it:
+
+    Fetch > ViewFetch > IndexFetch > CountFetch > OffsetFetch
+    Commit > TimedCommit > CountedCommit > KeyedCommit > TopicCommit
+
+An index is read as a range of *virtual keys*, which the servers derive from the table's rows. Such a key is the key of
+the index's definition, followed by a row's indexed values and its name (index_entries.py).
+
+A commit that *loses*, because what it read has changed, can *reserve* the contested keys for a short time, so that its
+next attempt wins. The reservations of an instance are stored in one key, which the commit's `Ticket` names.
 
 `named_keys` and `named_spans` list what a message touches, so that a gateway can check a client's rights. A query that
 may take long has "list" in its tag, by which a server recognizes it without decoding it (protocol.py).
@@ -23,19 +32,19 @@ from storage.kv.messages.layout import queue_of, side_prefix
 from storage.kv.messages.topic_keys import STAMP_BYTES, last_id_key
 
 ROWS_READ_MAX: Final = 10_000
-"""Keys that one commit validates, alone or in ranges."""
+"""The most keys that one commit validates, alone or in ranges."""
 ROWS_WRITTEN_MAX: Final = 5_000
 RANGES_MAX: Final = 1_000
-"""Ranges and counts in one commit or fetch."""
+"""The most ranges and counts in one commit or fetch."""
 PAST_ALL_ROWS: Final = 1 << 53
 """An offset that skips more rows than any store has. Clients send it in place of a larger offset."""
 BEING_DELETED: Final = 0
-"""The revision in a fetch's error "compacted" if its keys are being deleted or restored. A real compaction never gives
-0."""
+"""A fetch of keys that are being deleted or restored fails with "compacted" and this revision. A real compaction never
+gives 0, so a client can tell the two apart."""
 
 Range: TypeAlias = tuple[str, str]
 PageRequest: TypeAlias = tuple[str, str, bool, int]
-"""A range, whether to read it in falling order, and how many rows."""
+"""The start and the end of a range, whether to read it in falling order, and the most rows to return."""
 Rows: TypeAlias = tuple[list[tuple[str, bytes]], bool]
 """A page's keys with their values, and whether more follow."""
 Row: TypeAlias = tuple[bytes | None, int]
@@ -64,14 +73,17 @@ class Fetch(Struct, tag="fetch_list", array_like=True, frozen=True, forbid_unkno
 
 
 class ViewFetch(Fetch, tag="view_list", array_like=True, frozen=True, forbid_unknown_fields=True):
-    """A long call's fetch: the server keeps a frozen view of the revision for the next ones, if it has room."""
+    """A fetch of a long call, whose revision may leave the server's history before the call ends.
+
+    If the server has room, it keeps a *view*, a frozen copy of the store at that revision, for the call's next fetches.
+    """
 
     reader: int = 0
     """A random number that names the call's view. A fetch of another revision replaces the view."""
 
 
 class IndexFetch(ViewFetch, tag="index_list", array_like=True, frozen=True, forbid_unknown_fields=True):
-    """A fetch whose pages may be ranges of virtual keys (index_entries.py). Reader 0 asks for no view.
+    """A fetch whose pages may be ranges of virtual keys. If its `reader` is 0, the server keeps no view.
 
     The answer is `Unindexed` unless all their indexes are ready.
     """
@@ -113,15 +125,17 @@ class OffsetFetch(CountFetch, tag="offset_list", array_like=True, frozen=True, f
 class DuplicateFetch(IndexFetch, tag="duplicate_list", array_like=True, frozen=True, forbid_unknown_fields=True):
     """Search one page of virtual keys, in rising order and at the present revision, for rows that share an entry.
 
-    The answer's page has the first two such rows, or else the last row compared.
+    The answer's page has the first two such rows, or else the last row compared, so that the search can go on from it.
     """
 
 
 class Unindexed(Struct, tag="unindexed", array_like=True, frozen=True):
-    """The index with this definition's key cannot answer.
+    """The answer to a fetch that needs an index which is not ready.
 
-    unavailable: the cluster is below level 4, the table has too many indexes, or the key holds no definition.
-    done, rows: how many of the table's rows a build has passed.
+    key: the key of the index's definition.
+    state: "unavailable" if the cluster is below level 4, the table has too many indexes, or the key's value is not a
+        definition.
+    done, rows: how many rows the build has passed, and how many the table has.
     """
 
     key: str
@@ -146,9 +160,12 @@ class Fetched(Struct, tag="fetched", array_like=True, frozen=True):
 
 
 class CacheFetch(Struct, tag="kept_list", array_like=True, frozen=True, forbid_unknown_fields=True):
-    """A fetch of the present by a client with a read cache, which it knows to be valid at the revision `since`.
+    """A fetch of the present that also asks what has changed, so that a client can keep its read cache valid.
 
-    history: the id of the history that has told it so. prefixes: of the keys whose changes it wants to know.
+    since: the revision at which the client knows its cache to be valid.
+    history: the id of the history from which it knows that. Each server's history has a random id, and a revision may
+        mean other changes in another history.
+    prefixes: the answer lists the changed keys that begin with one of these.
     """
 
     fetch: Fetch | IndexFetch | CountFetch | OffsetFetch
@@ -170,7 +187,7 @@ class CacheFetched(Struct, tag="kept", array_like=True, frozen=True):
 
 
 class Ticket(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
-    """Makes a commit respect the reservations in a key (storage/kv/tables/reservations.py)."""
+    """Makes a commit wait for the reservations that `key` holds, and lets it add one of its own if it loses."""
 
     key: str
     owner: int
@@ -178,7 +195,7 @@ class Ticket(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     hold_ms: int
     """How long to reserve the contested keys if it loses; 0: none."""
     commit_ms: int = 0
-    """How long this client's commits take."""
+    """How long this client's commits take. The store leaves a gap between reservations that depends on this."""
 
     @property
     def keys(self) -> list[str]:
@@ -190,7 +207,8 @@ class WideTicket(Ticket, array_like=True, frozen=True, forbid_unknown_fields=Tru
     """The ticket of a commit that spans instances, from level 4 on."""
 
     other_keys: list[str] = []
-    """Each holds the reservations of the rows that share its prefix up to the last slash."""
+    """The keys with the reservations of the other instances. Each serves the rows that begin like that key up to its
+    last slash."""
 
     @property
     def keys(self) -> list[str]:
@@ -206,18 +224,20 @@ class Commit(Struct, tag="commit_txn", array_like=True, frozen=True, forbid_unkn
     """The keys that were read and found. `absent` has those that were read and missed."""
     absent: list[str] = []
     scans: list[tuple[str, str, int]] = []
-    """Ranges whose rows were read, each with their number."""
+    """The ranges whose rows were read, each as its start, its end and the number of its rows."""
     counts: list[tuple[str, str, int]] = []
-    """Ranges of which only the number of rows was read."""
+    """The ranges of which only the number of rows was read, in the same form."""
     writes: dict[str, Write] = {}
     appends: list[tuple[str, bytes]] = []
-    """Prefixes with values. The store names their keys, from level 4 on after all keys with the prefix."""
+    """New items, each as the prefix of its queue and its value. The store chooses the key (`appended_key`). From
+    level 4 on, that key sorts after all others in the queue (`stem_after`)."""
     ticket: Ticket | None = None
 
     @property
     def named_keys(self) -> list[str]:
         """The keys and prefixes that a client needs a right to."""
         reservations = self.ticket.keys if self.ticket else []
+        # Only the subclasses have claims.
         queues = [key for claim in getattr(self, "claims", ()) for key in claim.named_keys]
         return [*self.present, *self.absent, *self.writes, *dict(self.appends), *reservations, *queues]
 
@@ -234,9 +254,10 @@ class TimedCommit(Commit, tag="commit_timed", array_like=True, frozen=True, forb
     expiries: dict[str, int] = {}
     """For keys that it writes: in how many milliseconds each ends; 0: never. Other keys keep their deadlines."""
     claims: list[Claim] = []
-    """Carried out after the writes, if those are made. The result is then `Claimed`."""
+    """A consumer's requests to take, renew or end jobs. They are carried out after the writes, and only if the commit
+    wins. The result is then `Claimed`."""
     lookups: list[tuple[str, str, int]] = []
-    """Ranges of virtual keys whose rows were read, each with their number. An empty one counts as one key."""
+    """The `scans` of virtual keys. A range without rows counts as one key towards ROWS_READ_MAX."""
 
     @property
     def named_spans(self) -> list[Range]:
@@ -257,11 +278,13 @@ class KeyedCommit(CountedCommit, tag="commit_keyed", array_like=True, frozen=Tru
     """A commit that replaces the waiting jobs of some keys (job_keys.py), from level 8 on."""
 
     jobs: dict[str, str | int | None] = {}
-    """The new waiting job for each locator: a key in `writes`, a position in `appends`, or None for no job."""
+    """A job's key is named by its *locator*, the key in the store that says where its jobs are. This has the new
+    waiting job for each locator: a key in `writes`, a position in `appends`, or None for no job."""
 
     @property
     def named_keys(self) -> list[str]:
         """The keys and prefixes that a client needs a right to. A replaced job can be anywhere in its queue."""
+        # A queue has two prefixes: one for its ready items, and the side prefix for all others.
         queues = dict.fromkeys(map(queue_of, self.jobs))
         return [*super().named_keys, *queues, *map(side_prefix, queues), *self.jobs]
 
@@ -282,15 +305,20 @@ class TopicCommit(KeyedCommit, tag="commit_topic", array_like=True, frozen=True,
 
 
 class CommitConflict(Struct, tag="retry", array_like=True, frozen=True):
-    """A commit has lost, and none of its writes was made. is_blocked: it came during another client's reservation."""
+    """A commit has lost, and none of its writes was made.
+
+    wait_ms: how long the client should wait before it tries again.
+    is_blocked: whether the commit was held up, as by another client's reservation.
+    """
 
     wait_ms: int = 0
     is_blocked: bool = False
 
 
 def guarded(start: str, end: str) -> Range:
-    """What a client needs a right to for a range: for one of virtual keys, the whole table."""
+    """The range that a client needs a right to, in order to read this one. Virtual keys need their whole table."""
     table = table_of(start)
+    # A table's prefix ends in "/", and "0" is the next character.
     return (table, table[:-1] + "0") if table else (start, end)
 
 
@@ -302,7 +330,9 @@ def appended_key(prefix: str, revision: int, position: int) -> str:
 def stem_after(last: bytes, prefix: str, revision: int) -> str | None:
     """What to use in place of a queue's prefix, so that the keys appended at this revision sort after `last`.
 
-    It returns None if every such key would be too long. It tries three stems in this order:
+    A queue can hold a key that sorts after the new ones, such as one from a restore that names a higher revision. The
+    new keys then get a *stem*, which is some text between the prefix and the revision. The result is the prefix with
+    the first of these three stems that works, or None if each is too low or too long:
 
     - The last key's own stem, so that keys do not grow with each append.
     - The whole last key. That keeps the keys below the digits of NUMBER_MAX, as clients of 0.3.0 expect.
@@ -310,8 +340,9 @@ def stem_after(last: bytes, prefix: str, revision: int) -> str | None:
       because the surrogates between them cannot be encoded.
     """
     rest = key_text(last)[len(prefix) :]
+    # The last key's own stem is what comes before its revision and its position.
     stems = [rest[: -len(appended_key("", 0, 0))], rest]
-    if tail := rest.lstrip("\U0010ffff"):
+    if tail := rest.lstrip("\U0010ffff"):  # This is the highest character, which cannot be raised.
         stems.append(rest[: -len(tail)] + ("\ue000" if tail[0] == "\ud7ff" else chr(ord(tail[0]) + 1)))
     for stem in stems:
         key = appended_key(prefix + stem, revision, 0)

@@ -3,6 +3,10 @@
 Messages and fields have the names and the order that they have in etcd's v3 API. A range is `key` alone if `range_end`
 is empty, all keys from `key` on if it is a zero byte, and else the keys from `key` up to but without `range_end`.
 The store fills in a header's revision, and the gateway the rest.
+
+After etcd's own messages come those that only Quorate uses. With them, the gateway splits a large range or delete into
+pages and steps, and commands move data between stores. The file ends with the errors, the unions that say which message
+is a command, a query or a result, and three functions that look into a transaction.
 """
 
 from __future__ import annotations
@@ -18,7 +22,7 @@ from transport import frozen_texts
 VISITS_MAX = 16_384
 """How many keys one command may compare, read and delete. A larger range is deleted in steps, outside transactions."""
 NESTED_OPS_MAX = 1_024
-"""Comparisons and operations in a transaction with all its nested ones."""
+"""The most comparisons and operations in a transaction, together with those of all its nested transactions."""
 LOAD_KEYS_MAX = 1_024
 TTL_MIN_S = 2
 """A shorter lease is made this long, as by etcd with its default election timeout."""
@@ -28,7 +32,11 @@ _LONGEST_POLL_S: Final = 0.5
 
 
 class _Message(Struct, array_like=True, gc=False, forbid_unknown_fields=True):
-    """Fields are stored by position, so their order is part of the log's format."""
+    """Fields are stored by position, so their order is part of the log's format.
+
+    A request and its response may share a tag, because no decoder takes both. A query that can take long has "list" in
+    its tag, by which a server recognizes it without decoding it.
+    """
 
 
 class SortOrder(IntEnum):
@@ -99,7 +107,11 @@ class KeyValue(_Message):
 
 
 class RangeRequest(_Message, tag="e.range"):
-    """Read a range. As a query it reads one key; for more there is `RangeFrom`."""
+    """Read a range. As a query of its own it must name one key, and `RangeFrom` wraps it to read more.
+
+    revision: read the keys as they were then; 0 for now. serializable: a stale read will do.
+    The last four fields filter the keys by their revisions, and 0 sets no bound.
+    """
 
     key: bytes = b""
     range_end: bytes = b""
@@ -126,7 +138,7 @@ class RangeResponse(_Message, tag="e.range"):
 
 
 class PutRequest(_Message, tag="e.put"):
-    """Set a key. ignore_value, ignore_lease: keep the one that it has."""
+    """Set a key. prev_kv: return the old pair. ignore_value, ignore_lease: keep the key's present value or lease."""
 
     key: bytes = b""
     value: bytes = b""
@@ -311,7 +323,11 @@ class Event(_Message):
 
 
 class RangeFrom(_Message, tag="e.list"):
-    """Ask for a page of a range. Later pages have a start and the revision of the first, and no count."""
+    """Ask for a page of a range.
+
+    For the first page, `start` and `revision` are left out. For a later page, `start` is the `next` of the page before,
+    and `revision` is the one at which the first page was read.
+    """
 
     request: RangeRequest
     start: bytes = b""
@@ -319,7 +335,12 @@ class RangeFrom(_Message, tag="e.list"):
 
 
 class RangePage(_Message, tag="e.page"):
-    """A part of a range, filtered but not sorted. next: where the next page starts, empty after the last."""
+    """A part of a range, filtered but still in the order of its keys.
+
+    revision: the store's present revision.
+    count: how many keys the whole range has, or 0 on all pages but the first.
+    next: where the next page starts, or empty after the last page.
+    """
 
     revision: int
     kvs: list[KeyValue]
@@ -328,18 +349,22 @@ class RangePage(_Message, tag="e.page"):
 
 
 class DeleteStep(_Message, tag="e.step"):
-    """What one command removed of a range. next: where the caller continues, empty if no key is left.
+    """What one command has removed of a range.
 
-    That is the end of the range while the servers remove the rest, and its start if the delete could not begin yet.
+    Until `next` is empty, the caller sends its delete again with `next` as the start. `next` is the end of the range
+    while the servers remove the rest by themselves, and its start if the delete could not begin yet.
     """
 
     response: DeleteRangeResponse
     next: bytes
 
     def pause_s(self, start: bytes, waited_s: float) -> float:
-        """How long the caller of a delete from `start` waits before it continues, after it has waited so long in all.
+        """How long to pause before sending the delete again.
 
-        Each question is a write on every server. With these pauses, the caller learns of the end at most 5 % late.
+        start: the start of the range that was just sent. waited_s: how long the whole delete has taken so far.
+
+        If `next` has not moved, the caller is only polling, and each poll is a write on every server. So the pauses
+        grow with the time, but only so far that the caller learns of the end at most 5 % late.
         """
         return min(waited_s / 20, _LONGEST_POLL_S) if self.next == start else 0.0
 
@@ -354,7 +379,7 @@ class RangeWatch(_Message, tag="e.watch"):
 
 
 class Events(_Message, tag="e.events"):
-    """Changes in order, in whole revisions. revision: nothing up to it is missing, so the next watch is after it."""
+    """Changes in order, in whole revisions. No change up to `revision` is missing, so the next watch starts there."""
 
     events: list[Event]
     revision: int
@@ -369,7 +394,8 @@ class RaiseRevision(_Message, tag="e.raise"):
 class LoadRequest(_Message, tag="e.load"):
     """Take over keys of another store with their revisions and versions; version 0 removes one.
 
-    The store moves from revision `after` to `revision`, and is compacted there. At another one it does nothing.
+    The store moves from revision `after` to `revision`, and is compacted there. If the store is not at `after`, the
+    request does nothing, so it can be sent twice.
     """
 
     kvs: list[KeyValue] = []
@@ -391,14 +417,18 @@ class DeadlinesRequest(_Message, tag="e.list_deadlines"):
 
 
 class DeadlinesResponse(_Message, tag="e.deadlines"):
-    """Each key's deadline in milliseconds since 1970, or 0. count: how many keys have one at the wall time."""
+    """Each key's deadline in milliseconds since 1970, or 0 if it has none.
+
+    count: how many keys of the whole store have a deadline now. wall_ms: the cluster's present time.
+    """
 
     header: ResponseHeader
     deadlines: list[int] = []
     count: int = 0
     wall_ms: int = 0
     has_overdue: bool = False
-    """Whether reads at that revision pass over keys that are due (storage/kv/state/overdue.py)."""
+    """Whether reads at that revision hide keys whose deadline has passed. A backup of that revision could then lack
+    delayed items, which are hidden until they have moved to their queues."""
 
 
 class RevisionsRequest(_Message, tag="e.revisions"):
@@ -432,7 +462,9 @@ class EtcdError(Exception):
         self.compact_revision = compact_revision
 
 
-# Each error is the pair of a status code of gRPC and a text, as `EtcdError` and `Refusal` take them.
+# Each error is the pair of a status code of gRPC and a text, as `EtcdError` and `Refusal` take them. The codes are
+# 3 INVALID_ARGUMENT, 5 NOT_FOUND, 8 RESOURCE_EXHAUSTED, 9 FAILED_PRECONDITION, 11 OUT_OF_RANGE, 12 UNIMPLEMENTED and
+# 14 UNAVAILABLE.
 EMPTY_KEY: Final = 3, frozen_texts.ETCD_EMPTY_KEY
 KEY_NOT_FOUND: Final = 3, frozen_texts.ETCD_KEY_NOT_FOUND
 VALUE_PROVIDED: Final = 3, frozen_texts.ETCD_VALUE_PROVIDED
@@ -452,6 +484,7 @@ RESOURCE_EXHAUSTED: Final = 8
 LEVEL_TOO_LOW: Final = 14, frozen_texts.LEVEL_TOO_LOW
 NO_STORE: Final = 12, "quorate: the cluster runs another state machine than the key-value store"
 NOT_BEGUN: Final = 14, frozen_texts.NOT_BEGUN
+"""The store is still at revision 0, which etcd does not have. The gateway then raises it to 1, and asks again."""
 
 Command: TypeAlias = (
     PutRequest
@@ -473,7 +506,6 @@ Query: TypeAlias = (
     | RevisionsRequest
     | DeadlinesRequest
 )
-"""All queries.  The potentially long ones have "list" in their tag (LONG_TAG in protocol.py)."""
 Result: TypeAlias = (
     RangeResponse
     | RangePage

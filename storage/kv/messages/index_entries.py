@@ -4,9 +4,13 @@
     replicated/NAME/INSTANCE/~index/TABLE/DIGEST             a definition, named after its value
     replicated/NAME/INSTANCE/~index/TABLE/DIGEST/ENTRY ROW   a virtual key, with the row's value
 
-No virtual key is stored: servers derive them from the rows (storage/kv/state/indexes.py), and clients from their own
-writes. An entry has one text for each part of the definition, and each ends in "#". So entries sort as tuples of the
-values do. A row has one entry, or one for each different item if a part is a list.
+A *definition* lists the attributes by which an index orders its table. Each is a *part*, whose *kind* says how to read
+the attribute's values. A row's *entry* has one *text* for each part, which sorts as the part's value does. Each text
+ends in "#", so entries sort as tuples of the values do. A row has one entry, or one for each different item if a part
+is a list.
+
+Clients read an index as a range of *virtual keys*. None of these is stored: servers derive them from the rows
+(storage/kv/state/indexes.py), and clients from their own writes.
 
 For example, in an index on `city` and `age`, the row `{"city": "Oslo", "age": 42}` has the entry `sOslo#i0242#`. The
 first letter of each text gives the type, and so orders values of different types:
@@ -17,7 +21,7 @@ A *tree* is a row's decoded JSON. A function named `_..._text` returns the text 
 a type that its kind cannot index.
 
 Commits are validated against entries, so every server must get the same ones from any bytes, whatever its version of
-Python and msgspec.
+Python and msgspec. That is why this module parses times and decimals itself, and has its own limits on depth and size.
 """
 
 from __future__ import annotations
@@ -52,6 +56,7 @@ DEFAULTS_CHARS_MAX: Final = 512
 TEXT_CHARS_MAX: Final = 256
 """A longer string is cut and ends in its digest. It is still found exactly, but sorts by this beginning alone."""
 INT_DIGITS_MAX: Final = 40
+"""A longer int has no entry, except in the kinds "float" and "decimal"."""
 ROW_DEPTH_MAX: Final = 256
 """A row that is nested more deeply has no entry. A decoder's own limit depends on its caller's stack."""
 JSON_VALUES_MAX: Final = 1_024
@@ -60,7 +65,7 @@ ROW_ITEMS_MAX: Final = 1_000
 """A row with a longer list has no entry in an index of its items."""
 
 Kind: TypeAlias = str
-"""How a part reads its values. Each kind takes None.
+"""How a part reads its values. Every kind also accepts the value None, which sorts first.
 
 plain: a bool, an int or a str, in this order. Dates and enums are stored as those.
 uuid, datetime: their usual texts.
@@ -79,17 +84,21 @@ _NONE_TEXT: Final = "a#"
 _INT_END: Final[int] = 10**INT_DIGITS_MAX
 _INT_HEADS: Final = tuple(f"i{digits:02}" for digits in range(INT_DIGITS_MAX + 1))
 _ESCAPES: Final = {code: f"%{code:02X}" for code in range(ord("&"))} | {0xFFFD: "\ufffd!"}
-"""Every character that remains sorts after "#". keys.py gives U+FFFD a meaning of its own."""
+"""The characters up to "%" become "%" and their code. That keeps their order, and makes a string sort after the "#" or
+"$" that ends a shorter one. U+FFFD is followed by "!", because U+FFFD and "x" would spell a raw byte in a key."""
 _NEEDS_OTHER_ESCAPE: Final = re.compile("[\0-\x1f!-%\ufffd]").search
+"""Finds a character of _ESCAPES other than the space."""
 _UUID: Final = re.compile("[0-9a-fA-F]{32}").fullmatch
 _DATETIME: Final = re.compile(
     r"(\d\d\d\d-\d\d-\d\d[Tt ](?!24)\d\d:\d\d:\d\d(?:\.\d{1,32}|))(?:([Zz])|([+-])(\d\d):?(\d\d)|)", re.ASCII
 ).fullmatch
-"""Only some versions of Python read the hour 24. An empty alternative is quicker than an optional group."""
+"""Its groups are the local time, a "Z", and the sign, hours and minutes of an offset. The hour 24 is refused, because
+only some versions of Python read it. An empty alternative is quicker than an optional group."""
 _DECIMAL: Final = re.compile(
     r"([+-]?)(?:(inf(?:inity)?)|(s?nan\d*)|(?=\.?\d)(\d*)(?:\.(\d*))?(?:e([+-]?\d{1,20}))?)", re.ASCII | re.IGNORECASE
 ).fullmatch
-"""What `Decimal` reads depends on the platform, and on Python's version of Unicode."""
+"""Its groups are the sign, infinity, NaN, the digits before and after the point, and the exponent. `Decimal` cannot do
+the parsing, because what it reads depends on the platform, and on Python's version of Unicode."""
 _COMPLEMENTS: Final = str.maketrans("0123456789", "9876543210")
 _MONTHS: Final = ("Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec")
 _DIRECTIVES: Final = {
@@ -101,10 +110,12 @@ _DIRECTIVES: Final = {
     "%b": f"(?P<b>{'|'.join(_MONTHS)})[a-z]{{0,6}}",
     "%z": "(?:UTC|GMT|Z)?(?P<z>[+-][0-9][0-9]:?[0-9][0-9]|(?<=[CTZ]))?",
 }
-"""`strptime` would depend on the server's locale and version."""
+"""The pattern for each directive of `strftime`, with a group that is named after its letter. `strptime` cannot do the
+parsing, because it depends on the server's locale and version."""
 _MICROSECOND: Final = timedelta(microseconds=1)
 _NO_BRACKETS: Final = bytes(set(range(256)) - set(b"[]{}"))
 _STEPS: Final = {ord("["): 1, ord("{"): 1, ord("]"): -1, ord("}"): -1}
+"""How each bracket changes the depth of nesting."""
 _ABSENT: Final = object()
 """Stands for a missing attribute, or a row that is not JSON. No kind has a text for it."""
 
@@ -137,7 +148,8 @@ class IndexDefinition:
         lists = [at for at, part in enumerate(parts) if part.kind.startswith(EACH_KIND)]
         self.has_list = bool(lists)
         self.list_at = lists[0] if lists else -1
-        """Which part is a list."""
+        """The position of the part that is a list, or -1."""
+        # A part without a default gets the empty bytes. They decode as _ABSENT, which has no text, and so no entry.
         self._defaults = [tree_of(part.default or b"") for part in parts]
         readers = [(name, _reader(kind.removeprefix(EACH_KIND)), default) for name, kind, default in parts]
         self._readers = [(name, text_of, text_of(tree_of(default or b""))) for name, text_of, default in readers]
@@ -205,7 +217,7 @@ class IndexDefinition:
         return _ABSENT
 
     def entry_of_tree(self, tree: Any) -> str | None:
-        """The quick way to a decoded row's only entry, in an index without a list."""
+        """A decoded row's only entry in an index without a list, or None. `_value_in` is written out here for speed."""
         entry = ""
         for name, text_of, default in self._readers:
             if type(tree) is dict and type(name) is str:
@@ -223,7 +235,7 @@ class IndexDefinition:
     def text(self, values: Sequence[Any]) -> str:
         """How the entries with these first values begin. Raises ValueError.
 
-        The values are as JSON has them, and one item stands for a list.
+        The values are as JSON has them. For the part that is a list, give the one item to look for.
         """
         texts = [text_of(value) for (_, text_of, _), value in zip(self._readers, values, strict=False)]
         if len(texts) < len(values) or None in texts:
@@ -245,13 +257,15 @@ def definition_in(value: bytes) -> IndexDefinition | None:
         )
     except UNDECODABLE:
         return None
+    # A huge position in an array is refused. So is any other spelling of the same JSON, so that an index has only one
+    # value, and so only one digest.
     is_small = all(type(part.name) is str or abs(int(part.name)) < DEFINITION_BYTES_MAX for part in made.parts)
     return made if is_small and made.value == value else None
 
 
 def has_none(entry: str) -> bool:
     """Whether a part of an entry is None. Rows that share such an entry are no duplicates."""
-    return "#a#" in "#" + entry
+    return "#a#" in "#" + entry  # The "#" in front keeps a string that ends in "a" from matching.
 
 
 def is_lookup(start: str) -> bool:
@@ -273,13 +287,14 @@ def table_of(virtual: str) -> str:
 
 def row_key(definition: IndexDefinition, virtual: str) -> str:
     """The key of the row that a virtual key stands for."""
+    # After the definition's key and a slash comes one "#" for each part, and then the row's name.
     return table_of(virtual) + virtual[len(index_of(virtual)) + 1 :].split("#", len(definition.parts))[-1]
 
 
 # --- decoding a row ---------------------------------------------------------------------------------------------------
 
 _decode_quickly: Final = msgspec.json.Decoder().decode
-# How many digits `int` takes is a setting of the process.
+# A very long int is read as a Decimal, because the number of digits that `int` accepts is a setting of the process.
 _decode_surely: Final = json.JSONDecoder(
     parse_int=lambda text: int(text) if len(text) <= INT_DIGITS_MAX + 1 else Decimal(text)
 ).decode
@@ -288,7 +303,8 @@ _decode_surely: Final = json.JSONDecoder(
 def tree_of(row: bytes) -> Any:
     """A row's JSON as dicts and lists. Any other bytes give an object of which no entry can be made.
 
-    The standard library says what is JSON. msgspec is quicker, and agrees with it on all that it accepts.
+    The standard library decides what is JSON. msgspec is quicker, and agrees with it on all that msgspec accepts, so
+    the standard library only gets the rows that msgspec refuses. A row of few bytes cannot be nested too deeply.
     """
     if len(row) > ROW_DEPTH_MAX and _is_too_deep(row):
         return _ABSENT
@@ -310,6 +326,7 @@ def trees_of(rows: list[bytes]) -> list[Any]:
 
 
 def _is_too_deep(row: bytes) -> bool:
+    """Whether a row is nested more deeply than ROW_DEPTH_MAX, going by its brackets and without decoding it."""
     if row.count(b"[") + row.count(b"{") <= ROW_DEPTH_MAX:
         return False
     # Once the escaped quotes are gone, every second piece between quotes lies outside the strings.
@@ -348,7 +365,10 @@ def _str_text(value: str) -> str | None:
 
 
 def _int_text(value: int) -> str:
-    """The sign, the number of digits, and the digits. A negative number has the complements of both."""
+    """The sign ("h" or "i"), the number of digits, and the digits, so that 9 ("i019") sorts before 10 ("i0210").
+
+    Negative numbers have to sort the other way round. So -42 has 99 - 2 and 100 - 42, which gives "h9758".
+    """
     text = f"{value}"
     if value >= 0:
         return _INT_HEADS[len(text)] + text
@@ -364,7 +384,10 @@ def _uuid_text(value: Any) -> str | None:
 
 
 def _datetime_text(value: Any) -> str | None:
-    """The instant. A time without a zone sorts as if it were UTC, and equals none with a zone."""
+    """The instant, as the int of its microseconds since the year 1.
+
+    A time without a zone sorts as if it were UTC. Its text ends in "n", so that it equals no time with a zone.
+    """
     if type(value) is not str:
         return _NONE_TEXT if value is None else None
     found = _DATETIME(value)
@@ -384,12 +407,14 @@ def _datetime_text(value: Any) -> str | None:
 def _float_text(value: float) -> str | None:
     """The text of a float in the kind "json": its whole part, and then its exact fraction in hex.
 
-    So floats sort among the ints, and 1.0 equals 1.
+    So floats sort among the ints: 1.0 has the text of 1, "i011#", and 1.5 has "i0118#". The whole part is rounded down,
+    so the fraction of a negative number is positive too.
     """
     if not abs(value) < _INT_END:  # also NaN
         return None
     numerator, denominator = value.as_integer_ratio()
     whole, rest = divmod(numerator, denominator)
+    # The denominator is 2**k, so the fraction has k bits. This is k / 4, rounded up.
     digits = (denominator.bit_length() + 2) // 4
     return _int_text(whole) + (f"{rest * 16**digits // denominator:0{digits}x}#" if rest else "#")
 
@@ -405,7 +430,8 @@ def _caseless_text(value: Any) -> str | None:
 def _binary_text(value: Any) -> str | None:
     """The text for the kind "float": the number's bits, in the order of the numbers, with NaN last.
 
-    A lookup can give a Fraction, so that its bound is not rounded.
+    A lookup can give a Fraction, so that its bound is not rounded. If no float equals that bound, it gets the text of
+    the next lower float with a "+", which sorts between the texts of the two floats around it.
     """
     rest = ""
     if type(value) in (int, Decimal):
@@ -413,12 +439,14 @@ def _binary_text(value: Any) -> str | None:
     elif type(value) is Fraction:
         nearest = _nearest_float(value)
         if nearest != value:
-            rest = "+"  # The text then sorts between those of the two floats around the value.
+            rest = "+"
         value = math.nextafter(nearest, -math.inf) if nearest > value else nearest
     elif type(value) is not float:
         return _NONE_TEXT if value is None else None
     if math.isnan(value):
         return "n#"
+    # The bits of positive floats sort as the floats do. They are added to the middle of the range, or subtracted from
+    # it for a negative number, so 0.0 and -0.0 get the same text.
     bits = int.from_bytes(struct.pack(">d", abs(value)))
     return f"f{(1 << 63) + (-bits if value < 0 else bits):016x}{rest}#"
 
@@ -430,7 +458,11 @@ def _nearest_float(value: Fraction) -> float:
 
 
 def _decimal_text(value: Any) -> str | None:
-    """The sign, the exponent and the significant digits, with NaN last. No exponent is ever multiplied out."""
+    """The sign, the exponent and the significant digits, with NaN last.
+
+    The number is read as 0.DIGITS times a power of ten, so 12.50 has the exponent 2 and the digits "125". No exponent
+    is ever multiplied out, because a short text like "1e999999999" would then take gigabytes.
+    """
     if type(value) in (int, float, Decimal):
         value = str(Decimal(value) if type(value) is int else value)
     if type(value) is not str:
@@ -451,7 +483,8 @@ def _decimal_text(value: Any) -> str | None:
     digits = digits.rstrip("0")
     if len(digits) > TEXT_CHARS_MAX:
         digits = digits[:TEXT_CHARS_MAX] + sha256(digits.encode()).hexdigest()
-    if sign == "-":  # "z" puts -1.2 after -1.23.
+    # Negative numbers sort the other way round, so the exponent and the digits are inverted. "z" puts -1.2 after -1.23.
+    if sign == "-":
         return f"e{_int_text(-exponent)}{digits.translate(_COMPLEMENTS)}z#"
     return f"g{_int_text(exponent)}{digits}#"
 
@@ -463,7 +496,7 @@ def _json_text(value: Any) -> str | None:
     text, and no other text has a "$".
     """
     text, end, room = "", object(), JSON_VALUES_MAX
-    stack = [value]  # The limit of a recursion would depend on the caller's stack.
+    stack = [value]  # A recursion would have a limit that depends on the caller's stack.
     while stack:
         item = stack.pop()
         if item is end:
@@ -485,7 +518,8 @@ def _json_text(value: Any) -> str | None:
                 return None
             text += scalar[:-1] + "$"
     if len(text) > TEXT_CHARS_MAX and type(value) in (list, dict):
-        return f"{text[:TEXT_CHARS_MAX]}!{sha256(text.encode()).hexdigest()}#"  # The cut may follow a U+FFFD.
+        # The cut may separate a U+FFFD from the "!" that escapes it, so a "!" always follows.
+        return f"{text[:TEXT_CHARS_MAX]}!{sha256(text.encode()).hexdigest()}#"
     return text[:-1] + "#"
 
 
@@ -495,6 +529,7 @@ def _formatted_time_text(pattern: re.Pattern[str], value: Any) -> str | None:
     if not found:
         return _json_text(value)
     fields = found.groupdict()
+    # These are the groups of %Y, %y, %m, %d, %H, %I, %M and %S. One that the format lacks counts as 0.
     year, short_year, month, day, hour, short_hour, minute, second = (int(fields.get(name, 0)) for name in "YymdHIMS")
     if not year:
         year = short_year + (2000 if short_year < 69 else 1900)  # as `strptime` does
@@ -510,7 +545,11 @@ def _formatted_time_text(pattern: re.Pattern[str], value: Any) -> str | None:
 
 
 def _texts(text_of: Callable[[Any], str | None], values: list[Any]) -> list[str]:
-    """The text of each value, or "" for none. Natural numbers, simple strings and times in UTC need no call each."""
+    """The text of each value, or "" for none.
+
+    Three frequent cases have a short cut that gives the same texts without a call for each value: all values are
+    natural numbers, all are ASCII strings that need no escapes, or all are times in UTC.
+    """
     types = {*map(type, values)}
     if text_of is _plain_text and types == {int} and min(values) >= 0 and max(values) < _INT_END:
         return _natural_texts(values)
@@ -519,6 +558,7 @@ def _texts(text_of: Callable[[Any], str | None], values: list[Any]) -> list[str]
         if joined.isascii() and not any(chr(code) in joined for code in _ESCAPES):
             return [f"s{value}#" for value in values]
     if text_of is _datetime_text and types == {str} and values[0].endswith("Z"):
+        # A value that is no time with a "Z" becomes "", which raises ValueError below and so ends the short cut.
         times = [found[1] if found and found[2] else "" for found in map(_DATETIME, values)]
         with suppress(ValueError):
             zero = datetime.min
@@ -542,9 +582,10 @@ def _reader(kind: Kind) -> Callable[[Any], str | None]:
     """What makes the texts of a kind's values. Raises ValueError if there is no such kind."""
     if kind in _TEXTS:
         return _TEXTS[kind]
+    # The only other kind is a time's format. Splitting it gives literal text and directives in turn.
     pieces = re.split("(%.)", kind.removeprefix(TIME_KIND))
     directives = pieces[1::2]
-    # Each directive comes once at most, so a match takes little time.
+    # The intersection is shorter if a directive is unknown or comes twice. Without repeats, a match takes little time.
     if not kind.startswith(TIME_KIND) or len(_DIRECTIVES.keys() & directives) < len(directives):
         raise ValueError(f"an index has no values of the kind {kind!r:.80}")
     pattern = "".join(_DIRECTIVES.get(piece) or re.escape(piece) for piece in pieces)

@@ -1,16 +1,17 @@
 """How the key of a job is stored, from level 8 on. This is a stored format.
 
-The store knows only a digest of the key, because a key is users' text, and consumers log the names of items.
+A program gives a job a *key* so that a new job replaces the waiting one with the same key. So a key has at most one
+waiting job, and at most one claimed job, which a consumer is running. The store knows only a digest of the key, because
+a key is users' text, and consumers log the names of items. That digest appears in two of the store's keys:
 
-    …/outbox/PLACE.key=DIGEST        a keyed job; the *tag* `.key=DIGEST` follows its place in every state
-    …/~queue/outbox/keys/DIGEST      the key's *locator*, which says where its waiting job and its claimed job are
+    …/outbox/PLACE.key=DIGEST        the job's item, whose name has the *tag* `.key=DIGEST` in every state
+    …/~queue/outbox/keys/DIGEST      the *locator*, whose value says where the waiting job and the claimed job are
 
-The tag's dot sorts before all digits, so a tag never changes the order of a queue. The rules are in
-storage/kv/state/keyed_jobs.py.
+An item's *place* is the part of its name that orders it in the queue. The tag's dot sorts before all digits, so a tag
+never changes that order. In this module, `queue` is the prefix of the ready items, `…/outbox/`. The queue's *side
+prefix*, `…/~queue/outbox/`, holds its other items and its locators.
 
-A program gives a job a key so that a new job replaces the waiting one with the same key. An item's *place* is the part
-of its name that orders it in the queue. A queue's *side prefix*, `…/~queue/outbox/`, holds its items that are not
-ready.
+The rules for these jobs are in storage/kv/state/keyed_jobs.py.
 """
 
 from __future__ import annotations
@@ -27,7 +28,9 @@ from transport.util.decoding import UNDECODABLE
 TAG_START: Final = ".key="
 TAG_PATTERN: Final = r"\.key=[0-9a-f]{32}"
 _TAGGED: Final = re.compile(rf"({TAG_PATTERN})(?:~failures=[0-9]+)?(?:~lost)?\Z")
+"""Matches the end of an item's name from its tag on. The count of failures and the mark of a lost claim may follow."""
 _NOTES: Final = re.compile(r"~notes=([0-9]{1,18}),([0-9]{1,19}),([01]),([01]),([0-9]{1,19})\Z")
+"""Matches the five fields of `KeyNotes`, as `Locator.encode` writes them."""
 _READY: Final = "ready/"
 _decode_pair: Final = json.Decoder(tuple[str, str]).decode
 
@@ -58,7 +61,7 @@ def locator_key_of(item: str) -> str:
 
 
 class KeyNotes(NamedTuple):
-    """What a key remembers while its jobs replace each other, from level 9 on."""
+    """What a locator remembers while its jobs replace each other, from level 9 on."""
 
     failures: int = 0
     """How many attempts have failed since a job last succeeded, raised `Retry` or was dead-lettered."""
@@ -69,7 +72,8 @@ class KeyNotes(NamedTuple):
     is_cancelled: bool = False
     """Whether the claimed job must not return, because the job that replaced it has been removed."""
     due_since: int = 0
-    """The revision at which the waiting job began to wait for its turn, if it has left its place since; or else 0."""
+    """The revision from which the waiting job's age counts, or 0 if its item's own revisions tell. They do not once the
+    job has moved to another key, as when it has to wait for the claimed job."""
 
 
 NO_NOTES: Final = KeyNotes()
@@ -78,8 +82,9 @@ NO_NOTES: Final = KeyNotes()
 class Locator(NamedTuple):
     """The stored keys of the two jobs that one key can have; "" for a job that it lacks.
 
-    They are stored without their queue, so that a locator can never lead to the data of another queue or tenant.
-    The notes are stored at the end of `claimed`, because clients of 0.8.0 expect a pair and use only `waiting`.
+    The stored value is a pair in JSON, such as `["ready/NAME", "claimed/TOKEN/NAME~notes=2,0,0,0,0"]`. The paths lack
+    their queue, so that a locator can never lead to the data of another queue or tenant. The notes are appended to the
+    second path, because clients of 0.8.0 expect a pair and use only its first path.
     """
 
     waiting: str = ""
@@ -88,7 +93,7 @@ class Locator(NamedTuple):
 
     @classmethod
     def decode(cls, queue: str, value: bytes | None, *, has_notes: bool = True) -> Locator:
-        """Read a locator, which may be absent or hold anything."""
+        """Read a locator. One that is absent or malformed names no jobs. has_notes: False below level 9."""
         try:
             waiting, claimed = _decode_pair(value) if value else ("", "")
         except UNDECODABLE:

@@ -6,8 +6,10 @@
 
 An unknown field is refused: a misspelt condition would otherwise be ignored.
 
-`parse_txn` turns such a text into a command of the store, and the `_report` functions turn results into dicts for JSON.
-Each struct for a part of the text has a method `made`, which gives the store's own form of that part.
+`parse_txn` turns such a text into an encoded command of the store. Each struct for a part of the text has a method
+`made`, which gives the store's own form of that part. Before a caller sends the command, it can learn its keys
+(`keys_of`), the size of its answer (`reads_of`) and its errors (`command_error`). The `_report` functions turn results
+into dicts for JSON.
 """
 
 from __future__ import annotations
@@ -50,7 +52,7 @@ class TooManyOperationsError(TransactionError):
 
 
 class _Value(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
-    """Something with a value, as text or in base64."""
+    """The base of a put and of a comparison, which give their value either as text or in base64."""
 
     value: str | None = None
     value_base64: str | None = None
@@ -59,7 +61,7 @@ class _Value(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
         """The value as bytes."""
         if self.value is not None and self.value_base64 is None:
             return self.value.encode()
-        if self.value is not None or self.value_base64 is None:
+        if self.value is not None or self.value_base64 is None:  # Both are given, or neither is.
             raise TransactionError("give exactly one of `value` and `value_base64`")
         try:
             return b64decode(self.value_base64, validate=True)
@@ -73,6 +75,7 @@ class _JsonCompare(_Value, forbid_unknown_fields=True, kw_only=True):
     revision: int | None = None
 
     def made(self) -> Compare:
+        """A comparison of the key's revision or of its value, whichever of the two is given."""
         if self.revision is None:
             if self.value is None and self.value_base64 is None:
                 raise TransactionError(f"the comparison of {shortened(self.key)} has neither a revision nor a value")
@@ -113,7 +116,7 @@ class _Txn(msgspec.Struct, forbid_unknown_fields=True):
 
 
 _ERROR_CHARS_MAX = 1_000
-"""The decoder quotes an unknown field, however long it is."""
+"""The decoder's error is cut to this length, because it quotes an unknown field, however long that is."""
 _decode = msgspec.json.Decoder(_Txn).decode
 
 
@@ -122,7 +125,7 @@ def parse_txn(text: bytes) -> bytes:
     if not text:
         raise TransactionError("it is empty")
     try:
-        content = decoded_text(text)
+        content = decoded_text(text)  # This also reads UTF-16 and byte-order marks, as Windows writes them.
     except ValueError as error:
         raise TransactionError(str(error)) from None
     try:
@@ -135,16 +138,20 @@ def parse_txn(text: bytes) -> bytes:
     when = [compare.made() for compare in parsed.when]
     try:
         return txn(when, [op.made() for op in parsed.then], [op.made() for op in parsed.otherwise])
-    except OverflowError:
+    except OverflowError:  # JSON has ints of any size, but MessagePack does not.
         raise TransactionError("a revision or a lease in it has more than 64 bits") from None
 
 
 def _explained(error: str, text: str) -> str:
-    """Improve a decoder's error: give a line and a column in place of a byte offset, or list the valid words."""
+    """Improve msgspec's error about this text. The MSGSPEC_ constants are the pieces by which errors are recognized.
+
+    A syntax error gets a line and a column in place of its "(byte 17)". An error about the field `op` or `test` gets
+    the list of the valid words.
+    """
     if found := re.search(MSGSPEC_PLACE, error):
         before = text.encode()[: int(found[1])].decode(errors="ignore")
         line, column = before.count("\n") + 1, len(before) - before.rfind("\n")
-        odd = odd_character(text[len(before) :])
+        odd = odd_character(text[len(before) :])  # This is advice about a curly quote or the like there, or else "".
         return f"{error[: found.start()]}(line {line}, column {column}){odd and f': {odd}'}"
     if error.endswith(MSGSPEC_AT_OP) or MSGSPEC_NO_OP in error:
         return f"{error}: the operations are put, delete and get"

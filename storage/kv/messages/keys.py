@@ -1,8 +1,13 @@
 """Keys as the store has them, which is as bytes; their spelling as text; and ranges of them.
 
-Quorate's own API names keys by text, and etcd's by any bytes. A key that is UTF-8 is its text. In any other key, each
-stray byte is spelled as U+FFFD, "x" and two hex digits: the byte 0xFF becomes U+FFFD and "xff". Every key has one text
-and every text one key, so clients, HTTP and backups handle all keys without knowing of this.
+Quorate's own API names keys by text, and etcd's by any bytes. Every key has one text and every text one key, so
+clients, HTTP and backups handle all keys without knowing of this. There are three cases:
+
+- A key that is UTF-8 is simply its text.
+- Any other key is *spelled*: each stray byte becomes U+FFFD, "x" and two hex digits. The byte 0xFF becomes U+FFFD and
+  "xff".
+- That spelling is UTF-8 too, and so could be a key itself. Such a key cannot be its own text, which is taken. So it is
+  spelled as well, with the three bytes of each U+FFFD treated as stray bytes.
 """
 
 from __future__ import annotations
@@ -18,21 +23,24 @@ Span: TypeAlias = tuple[bytes, bytes]
 """A half-open range of keys: [start, end)."""
 
 _ABOVE_ALL: Final = b"\xff" * (KEY_BYTES_MAX + 1)
+"""This sorts after every key, because no key is as long."""
 ALL_KEYS: Final[Span] = b"", _ABOVE_ALL
 
 _ESCAPE: Final = "\ufffdx"
 _TO_SPELL: Final = "[\udc80-\udcff\ufffd]"
 """Matches a stray byte, as "surrogateescape" decodes it, and U+FFFD itself, which would otherwise be ambiguous."""
 _SPELLED: Final = f"{_ESCAPE}([89a-f][0-9a-f])".encode()
+"""Matches one spelled byte. ASCII is never spelled, so the byte is 0x80 or higher."""
 
 
 def key_bytes(text: str) -> bytes:
     """The key that a text names."""
+    # A text that is too long names no key in the store, so it is not worth unspelling.
     if _ESCAPE not in text or len(text) > KEY_BYTES_MAX:
         return text.encode()
     key = re.sub(_SPELLED, lambda found: bytes([int(found[1], 16)]), text.encode())
     # The text is a spelling only if the key needs one and is spelled exactly so. Otherwise two texts would name one
-    # key.
+    # key. `is_text` calls this function again, but with a shorter text, so the recursion ends.
     return key if _spelled(key) == text and not is_text(key) else text.encode()
 
 
@@ -55,6 +63,8 @@ def is_text(key: bytes) -> bool:
 
 
 def _spelled(key: bytes) -> str:
+    """The text of a key with each stray byte spelled, and each byte of a U+FFFD too."""
+
     def spell(found: re.Match[str]) -> str:
         return "".join(f"{_ESCAPE}{byte:x}" for byte in found[0].encode(errors="surrogateescape"))
 
@@ -85,6 +95,7 @@ def is_one_key(span: Span) -> bool:
 
 def shared_prefix(span: Span) -> bytes:
     """A prefix that every key in a span has. For the span of a text prefix it is that prefix."""
+    # The ends of a range may be of any length, but no key is longer than KEY_BYTES_MAX.
     if is_one_key(span):
         return span[0][:KEY_BYTES_MAX]
     shared = commonprefix([span[0][:KEY_BYTES_MAX], span[1]]) or b""  # noqa: RUF071 - of bytes, not paths

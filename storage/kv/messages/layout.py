@@ -18,11 +18,16 @@ Every key of an instance begins with `replicated/CLASS/INSTANCE/`, and goes on l
     ~schedule/QUEUE/DIGEST.last   the last run of a scheduled item
     ~turns                        the reservations of calls that have lost a conflict
 
-A field's name is an identifier. So `.keys/` sorts before all fields, and one range deletes the rest of an instance. The
-shapes of a class are stored outside its instances where the rights allow that (`shape_keys`). No instance has an empty
-name, so `replicated/CLASS//~index/TABLE/DIGEST` can hold the rule that makes an index unique in all of them
-(storage/kv/tables/unique_rules.py). No class has an empty name either, so `replicated//~index/~restore/` can hold the
-restores of instances that are in progress (storage/kv/state/restoring.py).
+The counters in `.keys/` outlive their instance. A field's name is an identifier, so that folder sorts before all
+fields, and the rest of an instance can be deleted as one range.
+
+Some keys belong to no instance. The first two kinds use an empty name, which no class or instance can have:
+
+    replicated/CLASS//~index/TABLE/DIGEST   a *rule*, which makes an index unique in all instances of the class
+    replicated//~index/~restore/…           the restores of instances that are in progress
+    replicated/~shape.CLASS                 the *shapes* of a class, which are its stored names and types (`shape_keys`)
+
+Keys are text for clients and bytes in the store. A constant with `RAW_` in its name is the form in bytes.
 
 The store's commands use some of these patterns, so changing one would make old logs replay differently.
 """
@@ -45,21 +50,25 @@ RESERVATIONS_KEY: Final = "~turns"
 BEING_RESTORED: Final = ".being-restored"
 """It sorts before the other keys of its instance, so a reader meets it before any row."""
 RESTORES: Final = f"{ROOT}/{INDEXES}~restore/"
-"""It is named like a folder of indexes, because the store notices each change in those at no cost to other writes."""
+"""The store caches which restores are in progress, so it has to notice each change of these keys. It already looks for
+"/~index/" in every written key, so this name costs other writes nothing."""
 RAW_RESTORES: Final = RESTORES.encode()
 
 _NAMES: Final = f"{ROOT}([^/]+)/([^/]+)/"
+"""Matches the prefix of an instance, as `_INSTANCE` does, but with groups for the class and the instance."""
 _INSTANCE: Final = f"{ROOT}[^/]+/[^/]+/"
 
 # --- instances and fields ---------------------------------------------------------------------------------------------
 
 _FIELD: Final = re.compile(_NAMES + r"(?!\.keys/)([^/~][^/]*)(?:/(.*))?", re.DOTALL).fullmatch
+"""Matches a plain field or a row. Its further groups are the field and, if there is one, the row."""
 _WAITING: Final = re.compile(_NAMES + "~queue/([^/]+)/(delayed|claimed|failed|errors)/(.*)", re.DOTALL).fullmatch
+"""Matches an item that is not ready, or an error. Its further groups are the queue, the state and the rest."""
 _IN_INSTANCE: Final = re.compile(_INSTANCE).match
 _IN_RAW_INSTANCE: Final = re.compile(_INSTANCE.encode()).match
 
 is_class_end: Final = re.compile(f"{ROOT}[^/]+0").fullmatch
-"""Matches the end of the range that holds all instances of a class."""
+"""Matches the end of the range that holds all instances of a class. "0" is the character after "/"."""
 
 match_place: Final = re.compile(
     rb"(?P<class>replicated/[^/]+/)[^/]+/(?:"
@@ -68,7 +77,7 @@ match_place: Final = re.compile(
     rb"|[^/~.][^/]*\Z)"
     rb"|(?!replicated/)(?P<segment>/?[^/]+/)"
 ).match
-"""Tells storage/sizes.py to which table a key counts. The groups that match depend on the kind of key:
+"""Tells the survey of sizes to which table a key counts. The groups that match depend on the kind of key:
 
 - `class` and `table` for a row, and `class` alone for a plain field.
 - `class`, `folder` and `served` for a key such as an index's, which serves the field `served` from a folder beside it.
@@ -80,6 +89,7 @@ class KeyPath(NamedTuple):
     """The parts of a key that holds an instance's data, as they are stored."""
 
     name: str
+    """The name of the class."""
     instance: str
     field: str
     row: str | None
@@ -104,7 +114,7 @@ class KeyPath(NamedTuple):
 
     @property
     def is_row(self) -> bool:
-        """Whether the key begins with `table`."""
+        """Whether the key begins with `table`, as that of a row, a ready item or a message does."""
         return self.row is not None and not self.state
 
 
@@ -156,9 +166,10 @@ WAITING_KEY: Final = re.compile(f"({_INSTANCE})~queue/([^/]+/)(delayed|claimed)/
 """Matches the start of a delayed or claimed item's key, up to its token. Its groups are the instance's prefix, the
 queue's name with a slash, and the state."""
 
-# This matches a queue's prefix, and the next one a key that looks like an appended item.
 is_queue: Final = re.compile(f"{ROOT}([^/\ufffd]+/){{3}}").fullmatch
+"""Matches the prefix of a queue. It has no U+FFFD, with which a text can spell raw bytes, so `encode` gives its key."""
 is_ready_item: Final = re.compile(ROOT + "[^/]++/[^/]++/[^/]++/[0-9]{24,}").fullmatch
+"""Matches a key that looks like an appended item, whose name ends in 19 digits of a revision and 5 of a position."""
 _IN_QUEUE: Final = re.compile(f"({_INSTANCE})(?:~queue/)?([^/]+/)").match
 _LOCATOR: Final = re.compile(_INSTANCE + "~queue/[^/]+/keys/[0-9a-f]{32}").fullmatch
 _LAST_ID: Final = re.compile(_INSTANCE + r"\.keys/[^/]+/last").fullmatch
@@ -171,12 +182,15 @@ def side_prefix(queue: str) -> str:
 
 
 def queue_of(key: str) -> str:
-    """The prefix of the ready items of the queue to which an item or a locator belongs; "" for most other keys."""
+    """The prefix of the ready items of the queue to which an item or a locator belongs.
+
+    A key does not show whether its field is a queue, so a row gives its table. Most other keys give "".
+    """
     return found[1] + found[2] if (found := _IN_QUEUE(key)) else ""
 
 
 def is_locator(key: str) -> bool:
-    """Whether this key says where the jobs with one key are."""
+    """Whether this key is a *locator*, which says where the jobs are that a program has given the same job key."""
     return _LOCATOR(key) is not None
 
 
@@ -186,6 +200,9 @@ def is_last_id_key(key: str) -> bool:
 
 
 # --- new keys ---------------------------------------------------------------------------------------------------------
+
+# `Table.add` numbers its rows. A process reserves a *block* of numbers by raising the table's *counter*, and then hands
+# them out by itself. The tests with `in` below only spare most keys the slower match.
 
 _COUNTER: Final = re.compile(rf"({_INSTANCE})\.keys/([^/]+)".encode()).fullmatch
 _BLOCK: Final = re.compile(f"{_INSTANCE}~keys/".encode()).match
@@ -213,13 +230,13 @@ DIGEST_CHARS: Final = 16
 """The length of the last segment of a definition's key."""
 
 UNIQUE_FLAG: Final = ".unique"
-"""Follows the key of a definition."""
+"""An index is unique if there is a key that consists of its definition's key and this."""
 RAW_UNIQUE_FLAG: Final = UNIQUE_FLAG.encode()
 UNIQUE_PAUSE: Final = f"{INDEXES}~paused"
-"""Follows the prefix of an instance."""
+"""An instance's unique indexes are paused if there is a key that consists of its prefix and this."""
 RAW_UNIQUE_PAUSE: Final = UNIQUE_PAUSE.encode()
 RULES: Final = f"/{INDEXES}"
-"""Follows the prefix of a class."""
+"""The rules of a class begin with the class's prefix and this. That makes two slashes in a row."""
 RAW_RULES: Final = RULES.encode()
 
 is_rule: Final = re.compile(f"{ROOT}[^/]+/{RULES}").match
@@ -247,7 +264,11 @@ def rule_key(definition_key: str) -> str:
 
 
 def shape_keys(prefix: str) -> list[str]:
-    """The keys that can hold the shapes for a prefix: outside of its class, in its class, and in its instance."""
+    """The keys that can hold the shapes for a prefix: outside of its class, in its class, and in its instance.
+
+    A client uses the first that it has a right to. The first is best, because a program that lists or watches its
+    class's prefix does not see it. The prefix of a class has only the first two keys.
+    """
     names = prefix.split("/")[1:-1] if prefix.startswith(ROOT) else []
     if not names:
         return []

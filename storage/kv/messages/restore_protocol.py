@@ -1,9 +1,18 @@
 """The messages with which one instance is restored, from level 11 on. What they do: storage/kv/tables/restores.py.
 
-The parts and the plan are stored as keys, so their encodings are stored formats.
+A client sends a `RestoreInstance` for each of these steps:
 
-A client sends "begin", then each "part" of the instance's old state, then perhaps "hold", and last "commit". The store
-keeps a *plan* of how far that has come. *Waiting items* are the delayed and claimed items of queues.
+1. "begin" starts an *upload*. It replaces any other upload for the instance that is not committed, so a client that was
+   killed blocks nothing.
+2. "part" brings one compressed `InstancePart` of the instance's old state. The store only keeps it for later.
+3. "hold" is optional. It stops the instance's commits for a few seconds, so that the client can have the last writes
+   backed up before they are replaced.
+4. "commit" has the store replace the instance's keys by those in the parts. That takes many entries of the log, and the
+   client repeats "commit" until it is complete. Before the commit, "abort" drops the upload.
+
+The store notes in a `RestorePlan` how far that has come. It keeps the plan and the parts as values of keys, so their
+encodings are stored formats. *Waiting items* are the delayed and claimed items of queues. They are restored last,
+because they move to their queues by themselves when they are due.
 """
 
 from __future__ import annotations
@@ -20,42 +29,42 @@ PART_ROWS_MAX: Final = 1_024
 RESTORE_TAG: Final = "restore_instance"
 
 _UNPACKED_BYTES_MAX: Final = 4 << 20
+"""A part that would decompress to more is refused, or a small command could fill the memory of every server."""
 
 Count: TypeAlias = Annotated[int, Meta(ge=0, le=1 << 60)]
 
 
 class RestoreInstance(Struct, tag=RESTORE_TAG, array_like=True, frozen=True, forbid_unknown_fields=True):
-    """A step of a restore. Each can be sent again. The result is `Changed`, or `CommitConflict` if it has to be sent
-    again.
+    """A step of a restore. It does no harm to send one twice.
 
-    "begin" takes the place of an earlier upload, so a killed command blocks nothing. "hold" stops the instance's
-    commits for a few seconds. "commit" starts the replacement, and is answered with `CommitConflict` until that is
-    complete.
+    The result is `Changed` if the step is done, and `CommitConflict` if the client has to wait and send it again.
     """
 
     instance: str
-    """Its prefix."""
+    """The prefix of the instance's keys."""
     upload: Count
-    """A random number."""
+    """A random number that all steps of one restore share."""
     step: Literal["begin", "part", "hold", "commit", "abort"]
     number: Count = 0
     """For "part" its number from 0, and for "commit" how many parts there are."""
     data: bytes = b""
+    """For "part": the result of `encode_instance_part`."""
     size: Count = 0
-    """For "begin": the bytes of all keys and values. Only the leader uses the sizes, before the log."""
+    """For "begin": the bytes of all keys and values. The leader refuses the step if it has no room for both sizes."""
     packed_size: Count = 0
-    """For "begin": the bytes of all parts."""
+    """For "begin": the bytes of all parts, as they are compressed."""
 
 
 class InstancePart(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
-    """Keys without the instance's prefix, each with its value and its deadline.
+    """Keys without the instance's prefix, each with its value and its deadline, which is 0 for none.
 
     The first parts have all keys but the waiting items, in order. Then come the delayed items, and last the claims.
     """
 
     rows: Annotated[list[tuple[bytes, bytes, Count]], Meta(max_length=PART_ROWS_MAX)]
     end: bytes | None
-    """The key at which the next part begins. It is empty for the end of the instance, and None for waiting items."""
+    """The key at which the next part begins. A part stands for the whole range up to there, so the store deletes the
+    keys of that range which the part lacks. It is empty for the end of the instance, and None for waiting items."""
 
 
 class RestorePlan(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
@@ -65,13 +74,13 @@ class RestorePlan(Struct, array_like=True, frozen=True, forbid_unknown_fields=Tr
     phase: Literal["uploading", "rows", "items", "done"] = "uploading"
     """After the commit, the store first replaces the rows, and then adds the waiting items."""
     parts: Count = 0
-    """How many have arrived."""
+    """How many parts have arrived."""
     began: Count = 0
     """The revision of the commit."""
     part: Count = 0
-    """The part that the next step works on."""
+    """The number of the part with which the replacement goes on."""
     cursor: bytes = b""
-    """The key at which that step begins, without the instance's prefix."""
+    """The key at which the replacement goes on, without the instance's prefix."""
 
     @property
     def is_replacing(self) -> bool:

@@ -1,8 +1,8 @@
 """Moves the items of a queue between their states: ready, delayed, claimed and dead-lettered.
 
-A consumer sends a `Claim` (storage/kv/messages/claim_protocol.py) to take items, to renew its claims, or to say how its
-jobs have ended. The store passes that command to `apply_claim`. When the deadline of a delayed or claimed item comes,
-the keyspace removes its key and calls `make_ready`.
+A *claim* is a consumer's hold on one item. `Claim` is the command with which a consumer takes items, renews its claims,
+and says how its jobs have ended. The store passes that command to `apply_claim`, or to `apply_claims` if it is part of
+a commit. When the deadline of a delayed or claimed item comes, the keyspace removes its key and calls `make_ready`.
 
 An item changes its state by moving to another key. Its value is the same plain JSON in every state, and everything else
 is in the key. This is a stored format:
@@ -13,22 +13,26 @@ is in the key. This is a stored format:
     …/~queue/outbox/failed/ID              dead-lettered
     …/~queue/outbox/errors/ID              why, as `DeadLetterReason`
 
-NAME is the item's place in the queue, followed by `~failures=N` once it has failed, and by `~lost` if its last claim
-ran out. So nothing is left behind when a program pops a ready item. An item without a place goes to the end.
-The place of a job with a key ends in a tag, and such a job follows further rules (keyed_jobs.py).
+NAME is the item's *place*, which orders it in the queue. It is followed by `~failures=N` once the item has failed, and
+by `~lost` if its last claim ran out. So nothing is left behind when a program pops a ready item. An item without a
+place goes to the end.
 
-From level 5 on, an item that would become ready while a call has reserved its queue is *held back*, or that call would
-lose again. It is a delayed item whose token is `~` and a rising number. It joins the queue after the call's next
-commit, won or lost, and at the latest when the reservation would have run out. It is not held back twice in a row.
+A consumer chooses a random TOKEN for each item that it asks for. So no two claims have one key, whatever a restore does
+to revisions, and a claim holds as long as its key exists. How often to retry, and when, is for consumers to decide.
 
-Any other token is random. So no two claims have one key, whatever a restore does to revisions, and a claim holds as
-long as its key exists. How often to retry, and when, is for consumers to decide.
+A call that has lost a conflict on a queue may *reserve* that queue for its next attempt. From level 5 on, an item that
+would become ready meanwhile is *held back*, or that call would lose again. It is a delayed item whose token is `~` and
+a rising number. It joins the queue after the call's next commit, won or lost, and at the latest when the reservation
+would have run out. It is not held back twice in a row.
 
-The jobs of one key have a *locator*, which is a key that says where the waiting job and the claimed job are.
-`JobsOfKey` keeps it current, so every move of such a job is reported to that class. A test for TAG_BYTE comes first,
-because it quickly rules out the items without a tag.
+A program can give a job a *job key*, which allows only one waiting job and one claimed job (keyed_jobs.py). The place
+of such a job ends in a *tag*, `.key=DIGEST`, and a *locator* in the store says where the two jobs are. `JobsOfKey`
+keeps the locator current, so every move of such a job is reported to that class. A test for TAG_BYTE, the "=", comes
+first, because it quickly rules out the items without a tag.
 
-A change is made at `keys.revision + 1`, which then becomes the store's revision.
+A key is *overdue* from its deadline until it is removed. `keys.record` and `keys.visible` hide overdue keys, so they
+say what a consumer can have. `keys.records` shows them, so it says whether a key is free to be written. A change is
+made at `keys.revision + 1`, which then becomes the store's revision.
 """
 
 from __future__ import annotations
@@ -78,6 +82,7 @@ _TOKEN: Final = re.compile("[0-9A-Za-z]{1,64}")
 _PLACE_BYTES_MAX: Final = 256
 """An item with a longer key, which only a put by hand gives it, loses its place when it is claimed."""
 _FAILURES_MAX: Final = 10**18 - 1
+"""The count of failures stops here, because _NAME_PARTS reads only 18 digits."""
 HELD_BACK_MAX: Final = 2_000
 """The most items that one queue holds back, because they all join it in one entry of the log."""
 _QUEUES_MAX: Final = 128
@@ -147,16 +152,18 @@ def apply_claim(keys: Keyspace, claim: Claim, may_take: MayTake) -> Claimed | Fa
     replacing = restores_of(keys).replacing
     if replacing and instance_of(claim.queue.encode()) in replacing:
         return Failed("conflict", frozen_texts.QUEUE_BEING_RESTORED.format(shown(claim.queue)))
-    # The endings and renewals take effect even if no item may be taken, so this command must not be refused below.
+    # A refusal says that nothing has changed. But endings and renewals take effect even while a call has reserved the
+    # queue, so a command that has some is answered as usual.
     if claim.endings or claim.renewals:
         return apply_claims(keys, [claim], may_take)
-    # `may_take` also updates the consumers' place among the reservations, so it is asked only once.
+    # `may_take` also gives the waiting consumers a turn among the reservations, so it must be asked only once.
     is_free = may_take(keys, claim)
     claimed = apply_claims(keys, [claim], lambda *_: is_free)
+    # Even a reserved queue gives a useful answer if it is empty, or if a token had its item from an earlier attempt.
     if is_free or claimed.items or claimed.drained:
         return claimed
-    # A call has reserved the items. The claim is refused so that its consumer pauses, because it would ask again at
-    # once after an empty answer.
+    # A call has reserved the items. The command is refused so that its consumer pauses, because the consumer would ask
+    # again at once after an empty answer.
     return Failed("conflict", frozen_texts.QUEUE_RESERVED)
 
 
@@ -167,6 +174,7 @@ def apply_claims(keys: Keyspace, claims: Sequence[Claim], may_take: MayTake, rev
     for claim in claims:
         lost += _end_and_renew(keys, claim)
         is_free = may_take(keys, claim)
+        # `reserved_ms` is None below level 5, where no items are held back.
         if is_free and claim.tokens and keys.reserved_ms:
             release_held_back(keys, keys.revision + 1, claim.queue)  # Some of them may belong at the head.
         room = _take(keys, claim, items, room, is_free=is_free)
@@ -189,6 +197,7 @@ def make_ready(keys: Keyspace, revision: int, key: bytes, record: bytes) -> None
     """Put a delayed or claimed item, which was due and has been removed, into its queue.
 
     An item is dropped instead if its queue is being deleted or replaced, or if its job was cancelled while it ran.
+    `key` and `record` are those that the item had.
     """
     parts = WAITING_KEY.match(key)
     assert parts is not None
@@ -212,7 +221,7 @@ def make_ready(keys: Keyspace, revision: int, key: bytes, record: bytes) -> None
         _enqueue(keys, revision, queue, name, value_of(record))
     if may_have_job_key and was_claimed:
         jobs = JobsOfKey.of(keys, queue, key)
-        if jobs:
+        if jobs:  # Tell the locator that the claim has run out.
             jobs.note_return(revision, key, failed_attempt=0, pause_ms=0, is_lost=True)
 
 
@@ -244,6 +253,7 @@ def queues_holding_back(keys: Keyspace, instance: str) -> Iterator[str]:
 def release_held_back(keys: Keyspace, revision: int, queue: str) -> None:
     """Have the items that were held back join their queue, in the order in which they came."""
     for key, _ in [*islice(keys.visible.pairs(*prefix_span(_held_back_prefix(queue))), HELD_BACK_MAX)]:
+        # Anybody can put other keys under this prefix, and those are left alone.
         if is_waiting_item(key):
             keys.expire(revision, key)  # This removes the key, and calls `make_ready`.
 
@@ -264,7 +274,10 @@ def _enqueue(keys: Keyspace, revision: int, queue: str, name: ItemName, value: b
 
 
 def _hold_back(keys: Keyspace, revision: int, queue: str, name: ItemName, value: bytes, until_ms: int) -> bool:
-    """Store an item after those that are held back already. Returns False if there is no room for it."""
+    """Store an item after those that are held back already, with the deadline `until_ms`.
+
+    Returns False if too many are held back, or if the item's key would be too long or is taken.
+    """
     prefix = _held_back_prefix(queue)
     span = prefix_span(prefix)
     _, last_record = next(keys.records.pairs(*span, reverse=True), (b"", None))
@@ -298,6 +311,7 @@ def _end_and_renew(keys: Keyspace, claim: Claim) -> list[str]:
     prefix, revision = state_prefix(claim.queue, "claimed"), keys.revision + 1
     lost = []
     for ending in claim.endings:
+        # A consumer may give back an item that it never got to see, and then knows only the token.
         held = _find_claim(keys, prefix, ending.claim, may_be_token=ending.how == "give_back")
         if held is None:
             lost.append(ending.claim)
@@ -315,7 +329,8 @@ def _end_and_renew(keys: Keyspace, claim: Claim) -> list[str]:
             new_name = _put_unfinished(
                 keys, revision, claim.queue, ending, (token, _name_in(keys, name), value_of(record))
             )
-        # Tell the locator that the claim has ended, which also lets a blocked job with the same key return.
+        # Tell the locator that the claim has ended. If the next job with the same job key has had to wait for this
+        # claim, that job now returns to the queue.
         jobs = JobsOfKey.of(keys, claim.queue, key) if may_have_job_key else None
         if jobs and new_name and runs_again:
             failed_attempt = new_name.failures if ending.how == "retry" else 0
@@ -358,11 +373,12 @@ def _put_unfinished(
     failure, and "give_back" does not. An item that cannot get its delayed key becomes ready at once, so it is not lost.
     """
     token, name, value = item
+    # "give_back" takes a delay only from level 8 on. A consumer sends one when its handler has raised `Retry`.
     is_delayed = ending.delay_ms and (ending.how == "retry" or keys.level >= JOB_KEYS_LEVEL)
     if ending.how != "give_back":
         name = ItemName(name.place, min(name.failures + 1, _FAILURES_MAX))
     elif is_delayed:
-        name = name._replace(is_lost=False)  # Its handler has run since the claim that was lost.
+        name = name._replace(is_lost=False)  # The handler has run to its end, so an earlier lost claim is forgotten.
     delayed_key = b"%s%s/%s" % (state_prefix(queue, "delayed").encode(), token, str(name).encode())
     if ending.how == "set_aside":
         _dead_letter(keys, revision, queue, name, value, ending.error)
@@ -379,7 +395,7 @@ def _dead_letter(keys: Keyspace, revision: int, queue: str, name: ItemName, valu
     key = _key_at_end(keys, revision, prefix, suffix=_tag_of(keys, name))
     keys.put(revision, key_bytes(key), value)
     reason_key = key_bytes(state_prefix(queue, "errors") + key[len(prefix) :])
-    # Only an overdue key has a record that reads do not show, and such a key must not be written.
+    # An overdue key must not be written, so the item goes without its reason if somebody has left one there.
     is_overdue = keys.records.get(reason_key) != keys.record(reason_key)
     if not is_overdue:
         keys.put(revision, reason_key, json.encode(DeadLetterReason(error, name.failures)))
@@ -394,7 +410,7 @@ def _take(keys: Keyspace, claim: Claim, items: dict[str, tuple[str, bytes]], roo
     for token in dict.fromkeys(claim.tokens):
         if room <= 0:
             break
-        start = b"%s%s/" % (prefix, token.encode())
+        start = b"%s%s/" % (prefix, token.encode())  # The key of this token's claim begins so.
         # If the command was sent twice, the token has an item already, and gets the same one again.
         item = next(keys.records.pairs(*prefix_span(start)), None)
         if item and keys.record(item[0]) is None:
@@ -412,7 +428,10 @@ def _take(keys: Keyspace, claim: Claim, items: dict[str, tuple[str, bytes]], roo
 
 
 def _pop_ready(keys: Keyspace, revision: int, queue: str, start: bytes) -> tuple[bytes, bytes] | None:
-    """Remove the first item that may be claimed; returns the key of its claim, which has this start, and its record."""
+    """Remove the first ready item that may be claimed, and return the key for its claim and its record.
+
+    start: the claim's key up to the item's name. The caller writes that key.
+    """
     while ready := next(keys.visible.pairs(*prefix_span(key_bytes(queue))), None):
         key, record = ready
         ready_name = _name_in(keys, key[len(queue.encode()) :])
@@ -422,7 +441,7 @@ def _pop_ready(keys: Keyspace, revision: int, queue: str, start: bytes) -> tuple
         if jobs is None:
             return start + name, record
         # A job with a key inherits the failures of the jobs that it has replaced. If another job of that key is
-        # running, this one is blocked, and the loop tries the next item.
+        # running, `claim_or_block` stores this one as a delayed item until then, and the loop tries the next item.
         failures, is_lost = jobs.inherited()
         name = str(
             ItemName(ready_name.place, max(ready_name.failures, failures), ready_name.is_lost or is_lost)
@@ -437,7 +456,11 @@ def _first(keys: Keyspace, prefix: str) -> tuple[bytes, bytes] | None:
 
 
 def _name_in(keys: Keyspace, end_of_key: bytes) -> ItemName:
-    """Parse the end of an item's key. A place that would not fit into the key of a claim is dropped, except its tag."""
+    """Parse the end of an item's key.
+
+    A key that was put by hand can have a place that is not UTF-8, or is too long for the key of a claim. Only the tag
+    of such a place is kept, so the item goes to the end if it returns to its queue.
+    """
     name = ItemName.of(end_of_key.decode(errors="replace"))
     fits = "\ufffd" not in name.place and len(name.place.encode()) <= _PLACE_BYTES_MAX
     return name if fits else name._replace(place=_tag_of(keys, name))
@@ -458,6 +481,7 @@ def _put_ready(keys: Keyspace, revision: int, queue: str, name: ItemName, value:
     text = str(name)
     key = queue + text
     place = name.place and name.place.removesuffix(_tag_of(keys, name))
+    # `place` now lacks the tag, so the rest of `text` is what a new key has to keep: the tag, failures and "~lost".
     if not place or keys.records.get(key_bytes(key)):
         key = _key_at_end(keys, revision, queue, suffix=text[len(place) :])
     _put_waiting(keys, revision, queue, key_bytes(key), value, None)
@@ -473,8 +497,12 @@ def _put_waiting(keys: Keyspace, revision: int, queue: str, key: bytes, value: b
 
 
 def _key_at_end(keys: Keyspace, revision: int, prefix: str, suffix: str = "") -> str:
-    """A free key after all others of a prefix, numbered as an append is. If none fits there, any free one."""
+    """A free key after all others of a prefix, numbered as an append is, and ending in `suffix`.
+
+    If such a key would be too long, the result is a free key that sorts earlier, so that the item is not lost.
+    """
     first, end = key_bytes(appended_key(prefix, revision, 0)), prefix_span(key_bytes(prefix))[1]
+    # This is the last key that would sort at or after a plain append of this revision. Usually there is none.
     last = next(keys.records.pairs(first, end, reverse=True), (b"",))[0]
     # A key is a stem, the revision and a position. The stem is the prefix, unless a key already sorts after that.
     # `stem_after` then finds a longer stem, with which the new key comes last.

@@ -1,17 +1,20 @@
 """Keeps writers from outrunning the expiry, which gets only a part of a busy server's time.
 
-While overdue keys are left, a commit removes one for each key that it writes with a deadline. It stops early when it
-has done as much work as its own keys will cost to remove, so that a cheap commit stays cheap, even if the overdue rows
-have many index entries.
+A key is *overdue* from its deadline until it is removed, which background steps normally do. While there are overdue
+keys, storage/kv/store.py calls `pay_for_writes` after each commit. A commit *owes* the work that its own keys with a
+deadline will one day cause, and *pays* by doing that much work on the overdue keys now.
 
-A mixture of cheap and costly commits leaves some work to the background steps. If those fall far behind, a costly
-commit does its full amount of work, however many small keys that takes. From then on the backlog cannot grow.
+For each delayed job that a commit writes, it moves one overdue item to its queue. Jobs are counted apart from rows,
+because moving a job costs several times as much as removing a row.
 
-Delayed jobs and rows are counted separately, because moving a job to its queue costs several times as much as removing
-a row.
+For rows, a commit has two limits, and stops at the first that it reaches. The *cost* of a row is the work of removing
+it, which is 1 for a small row without index entries.
 
-A commit is said to *owe* that work, and to *pay* it by removing overdue keys. storage/kv/store.py calls
-`pay_for_writes` after each commit while keys are overdue.
+- On average, it removes no more cost than it has written. So a cheap commit stays cheap, even among costly rows.
+- It removes no more rows than it has written. So a commit of one row that costs 50 removes only one small row.
+
+With a mixture of cheap and costly commits, these limits leave some work to the background steps. If those steps fall
+far behind, the second limit is lifted, and that commit removes 50 small rows. From then on the backlog cannot grow.
 """
 
 from collections.abc import Iterable
@@ -30,28 +33,33 @@ _FAR_BEHIND_MS: Final = 60_000
 
 
 def pay_for_writes(keys: Keyspace, written: Iterable[bytes], after: int) -> None:
-    """Remove overdue keys in return for the written keys that have a deadline and have changed after this revision."""
+    """Remove overdue keys in return for those of a commit's keys that have a deadline.
+
+    after: the store's revision before the commit. Only later changes count, so a lost commit owes nothing.
+    """
     jobs = rows = cost = 0
     for key in written:
         if (record := keys.records.get(key)) and deadline_of(record) and revision_of(record) > after:
-            if is_waiting_item(key):
+            if is_waiting_item(key):  # It is a delayed or claimed item of a queue.
                 jobs += 1
             else:
                 rows += 1
                 cost += _removal_cost(keys, key, record)
     _move_jobs(keys, jobs)
-    # Usually a commit removes no more rows than it has written. Far behind, only its cost limits their number.
+    # Each row costs at least 1, so `most=cost` lifts the limit on their number. That changes nothing if `cost` equals
+    # `rows`, and the first test then saves the search in `_is_far_behind`.
     _remove_rows(keys, cost, most=cost if cost > rows and _is_far_behind(keys) else rows)
 
 
 def _is_far_behind(keys: Keyspace) -> bool:
+    """Whether a row that was due _FAR_BEHIND_MS ago is still there."""
     return bool(keys.records.timers.due_rows(max(0, keys.wall_ms - _FAR_BEHIND_MS), 1))
 
 
 def _move_jobs(keys: Keyspace, owed: int) -> None:
     """Move up to `owed` overdue items to their queues."""
     while owed > 0 and (due := keys.records.timers.due_item_count(keys.wall_ms)):
-        owed -= keys.expire_due(min(owed, due))  # It takes the due items before any other key.
+        owed -= keys.expire_due(min(owed, due))  # This takes due items before any row, and returns their number.
 
 
 def _remove_rows(keys: Keyspace, owed: int, most: int) -> None:
@@ -65,23 +73,23 @@ def _remove_rows(keys: Keyspace, owed: int, most: int) -> None:
                 paid.append(key)
             if (owed := owed - cost) <= 0:
                 break
-        keys.settle(paid)
+        keys.settle(paid)  # This removes them.
 
 
 def _removal_cost(keys: Keyspace, key: bytes, record: bytes) -> int:
     """The work of removing a row, in small keys.
 
     Each index entry counts as one such key. If it counted for more, a commit to an indexed table would remove too many
-    small keys.
+    small keys. An index has one entry for the row, or one for each item if it indexes a list (`items_in`).
     """
     entries = sum(index.items_in(value_of(record)) or 1 for index in keys.indexes.of_row(key))
     return 1 + entries + len(record) // _BYTES_PER_KEY
 
 
 def _rounds_up(owed: int, cost: int, revision: int) -> bool:
-    """Whether to remove a key that costs more than is owed. For a tenth of the cost, one commit in ten does so.
+    """Whether to remove a key that costs more than is owed. If a tenth of its cost is owed, one commit in ten does so.
 
     If every commit did, a batch of small commits would stall the server. If none did, they could outrun the expiry.
-    The revision decides, so that all servers agree without having to store the remainder.
+    A hash of the revision serves as the dice, so that all servers agree without having to store what is still owed.
     """
     return int.from_bytes(sha256(b"%d" % revision).digest()) % cost < owed

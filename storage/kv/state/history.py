@@ -5,21 +5,26 @@ example, `then` finds the key's first change after revision 40, and returns the 
 
 The changes are a server's own, not replicated state: no command depends on them, so servers may keep different amounts.
 The history knows everything after one revision, its *floor*. A question that reaches further back is told the floor,
-and never gets a history with a gap. A watch may reach further back if its own keys have not changed (tombstones.py).
+and never gets a history with a gap. A watch may reach further back if its own keys have not changed. To tell that, the
+history keeps *tombstones*, a rough record of the keys that the dropped changes have removed.
+
+Changes are kept in *blocks* of columns (history_block.py), and a *place* is the position of a change in its block. New
+changes go into the *open* block, which joins the *full* blocks when it has grown enough. These rules say what is kept:
 
 1. Changes stay while they are younger than the server's `Retention` says, as far as they fit into its size.
 2. Older ones stay within CHANGES_MAX and BYTES_MAX, so a quiet store has a long past.
-3. A compaction drops changes of any age, except the tail: running watches may not have read that yet.
-4. Snapshots have the history, unless the store has shrunk much since: deleted data must not keep the disk. Below
-   level 3 they have only the tail.
-5. Changes are dropped in whole blocks (history_block.py), and only so many at a time.
-6. Dropped blocks are held aside until the shipper has read them. It reads every second, and sooner after many changes.
-7. Only the latest blocks hold the records after their changes: the store packs its own, so these would be a second
-   copy of all that was written. Questions that need the others take the store's present records, and look them up.
-
-The *shipper* is the actor that uploads the changes to a backup target. The *tail* is the last few thousand changes. A
-*place* is the position of a change in its block. A block *sheds* the records after its changes by replacing each with
-the marker ELSEWHERE (rule 7). A removal keeps None there.
+3. A compaction drops changes of any age, except the *tail* of the last few thousand changes, because running watches
+   may not have read those yet.
+4. Snapshots have the history, except for the blocks from a time when the store was much larger, because deleted data
+   must not keep filling the disk. Below level 3, snapshots have only the tail.
+5. Changes are dropped in whole blocks, and only so many at a time, so that the server is not held up.
+6. The *shipper*, the actor that uploads the changes to a backup target, reads them every second, and sooner after many
+   changes. Dropped blocks are *held* aside until it has read them.
+7. Only the latest blocks hold the records after their changes. The store compresses its own records, so these would be
+   a second copy of all that was written. An older block *sheds* them: it replaces each by the marker ELSEWHERE, and
+   keeps None for a removal. A shed record is the record before the key's next change, or else the store's present one.
+8. A removal is *spared* for a second or two, which means that it does not count towards the limits of rules 1 and 2.
+   Otherwise one large delete would push out changes that no watcher had time to read.
 
 The history also carries the frozen copies of the store that paged reads and long calls use (read_views.py), and
 `advance` drops those that are no longer read.
@@ -54,31 +59,33 @@ BYTES_MAX = 32 << 20
 TAIL_CHANGES_MAX = 4_096
 TAIL_BYTES_MAX = 1 << 20
 ROOM_PER_CHANGE: Final = 2 << 10
-"""A retention allows one change for this many bytes of its size: small ones cost searches and snapshots too."""
+"""A retention allows only one change for this many bytes of its size, because even tiny changes take time in searches
+and snapshots."""
 SHRUNK_BYTES: Final = 4 << 20
-"""A store has shrunk much if it was twice as large, and this many bytes more."""
+"""For rule 4, a store was much larger if it had twice its present size, and this many bytes more."""
 SPARED_MS = 1_000
-"""Removals count towards the limits only after one to two such periods. Else one large delete would push out changes
-that no watcher had time to read. Their records were in memory before, too."""
+"""The length of a *period*. A removal is spared (rule 8) in its own period and in the next. The server can afford
+that, because the removed record was in its memory before, too."""
 SPARED_WINDOWS = 4
 """At most this many times CHANGES_MAX removals are spared."""
 CHANGE_BYTES = 100
 """About what a change takes beside its key and the record before it."""
 REMOVALS_PER_STEP = 4_096
-"""This many removals become tombstones at a time: that holds the server up."""
+"""About this many removals become tombstones at a time, because the server does nothing else meanwhile."""
 HELD_BYTES_MAX: Final = 64 << 20
+"""The most that is held aside for the shipper (rule 6). Beyond that, all is dropped, and the backups get a gap."""
 CHANGES_PER_CUT: Final = 8_192
 """The shipper is hurried after this many changes, because it reads all of them in one turn of the event loop."""
 RECENT_BYTES = 16 << 20
-"""The records after changes are held for about this many bytes, or a quarter of the retention's size."""
+"""The records after changes (rule 7) may take about this many bytes, but at most a quarter of the retention's size."""
 LEFT_OUT: Final = b""
-"""In an answer, it stands for a record before a change that there was no room for."""
+"""Stands for the record before a change, in an answer that has no room for that record."""
 _CHANGES_PER_STEP: Final = 65_536
 """One call of `_drop` ends once it has dropped so many changes (rule 5)."""
 _FEW_CHANGES: Final = 128
 """`is_surely_unchanged` looks at no more changes than these."""
 _BLOCKS: Final = 32
-"""A block is full at this fraction of CHANGES_MAX or BYTES_MAX."""
+"""A block is full at CHANGES_MAX or BYTES_MAX divided by this number."""
 
 
 class Retention(NamedTuple):
@@ -112,7 +119,8 @@ class History:
         self._compacted = 0
         """Changes before this revision are to be dropped."""
         self.grown = 0
-        """By how many bytes of keys and records all added changes have grown the store."""
+        """By how many bytes of keys and records all added changes have grown the store. Each full block notes this
+        total at its end, so the difference tells how large the store was then."""
         self._begin_block()
         self.tombstones = Tombstones(floor)
         """The tombstones of the removals up to the floor."""
@@ -120,11 +128,11 @@ class History:
         self.call_views = CallViews()
         self._time_ms = blocks[-1].time_ms if blocks else 0
         self.period = 0
-        """The number of the present SPARED_MS, from 1; 0 until the time is known."""
+        """The number of the present period of SPARED_MS, from 1. It is 0 until `advance` has given the time."""
         self._spared = self._spared_bytes = 0
-        """The number and the bytes of the recent removals that do not count towards the limits yet (see SPARED_MS)."""
+        """The number and the bytes of the recent removals that do not count towards the limits yet (rule 8)."""
         self._spared_before = 0, 0
-        """The part of those two figures that dates from the previous period. It counts from the next period on."""
+        """The part of those two figures that dates from the previous period, and is no longer spared in the next."""
         self._held: list[HistoryBlock] = []
         """The dropped blocks that the shipper has yet to read (rule 6)."""
         self._held_after = maxsize
@@ -133,7 +141,7 @@ class History:
         """The shipper's callback for `end`. This and `_hurry` are set by `hold`, and each is called at most once."""
         self._hurry: Callable[[], object] | None = None
         self._unread = 0
-        """The changes in the blocks that were filled since `hold`."""
+        """How many changes are in the blocks that were filled since `hold`, and so wait for the shipper."""
 
     def __len__(self) -> int:
         return self._full_count + len(self._keys)
@@ -156,8 +164,8 @@ class History:
     def add(self, revision: int, key: bytes, before: bytes | None, after: bytes | None) -> None:
         """Add the change of a key, at the last revision or the next."""
         is_full = self._bytes * _BLOCKS > BYTES_MAX or len(self._keys) * _BLOCKS >= CHANGES_MAX
-        # A block never ends within a revision, so the history always drops whole revisions.
-        # It is also full once the store has grown much, because `_bytes` leaves out the records after the changes.
+        # `_bytes` leaves out the records after the changes, so a block also ends once the store has grown much. It
+        # never ends within a revision, so the history always drops whole revisions.
         if (is_full or self.grown > self._grown_max) and revision != self._revisions[-1]:
             self._end_block()
         self._revisions.append(revision)
@@ -182,7 +190,7 @@ class History:
     def add_all(
         self, revisions: list[int], keys: Collection[bytes], before: Collection[bytes | None], after: Collection[bytes]
     ) -> None:
-        """Add the changes of keys at later revisions, with their records before and after in the same order."""
+        """As `add` for each of many puts, but quicker. The arguments are columns, and no change is a removal."""
         is_full = self._bytes * _BLOCKS > BYTES_MAX or len(self._keys) * _BLOCKS >= CHANGES_MAX
         if (is_full or self.grown > self._grown_max) and revisions[0] != self._revisions[-1]:
             self._end_block()
@@ -193,7 +201,7 @@ class History:
         replaced = sum(map(len, filter(None, before)))
         self._bytes += CHANGE_BYTES * len(keys) + len(b"".join(keys)) + replaced
         self.grown += sum(map(len, after)) - replaced
-        if not all(before):
+        if not all(before):  # Some keys are new, so the store has also grown by their bytes.
             self.grown += sum(map(len, compress(keys, map(not_, before))))
 
     def advance(self, time_ms: int) -> None:
@@ -201,7 +209,8 @@ class History:
         period = time_ms // SPARED_MS + 1
         if period == self.period:
             return
-        # The removals of the period that has just ended stay spared for one more. All earlier ones count from now on.
+        # The removals of the period that has just ended stay spared for one more, and all earlier ones count from now
+        # on. If the time has jumped by more than one period, no removal is recent.
         if period == self.period + 1:
             count, size = self._spared_before
             self._spared -= count
@@ -236,10 +245,12 @@ class History:
         self._before: list[bytes | None] = []
         self._after: list[bytes | None] = []
         self._bytes = 0
+        # These are the value of `grown` at the block's start, and the value at which the block has to end.
         self._grown_before, self._grown_max = self.grown, self.grown + max(self._recent_max, BYTES_MAX // _BLOCKS)
         self._open = HistoryBlock(self._revisions, self._keys, self._before, self._after)
 
     def _frozen_block(self) -> HistoryBlock:
+        """A copy of the open block that later changes leave alone."""
         columns = self._revisions[:], tuple(self._keys), tuple(self._before), tuple(self._after)
         return HistoryBlock(*columns, self._bytes, self._time_ms, self.grown)
 
@@ -248,9 +259,12 @@ class History:
         self._blocks.append(self._frozen_block())
         self._full_count, self._full_bytes = len(self), self.size
         if self._spared_bytes > self.retention.size // 2:
-            self._blocks[-1].pack()  # Else a quick delete of data that compresses well would take more than it frees.
+            # A large delete is filling the history with records that the store had compressed. Compress them here too,
+            # or the delete would take more memory than it frees.
+            self._blocks[-1].pack()
         # The size of the records after the changes is about that of the records before them, plus the store's growth.
         self._recent.append((self._blocks[-1], self._bytes + self.grown - self._grown_before))
+        # The oldest blocks shed those records until the rest fits, but the newest block keeps them (rule 7).
         excess = sum(size for _, size in self._recent) - self._recent_max
         while excess > 0 and len(self._recent) > 1:
             block, size = self._recent.popleft()
@@ -266,7 +280,7 @@ class History:
     def _drop(self) -> None:
         """Drop the oldest blocks that are due, as many as one step allows, and keep tombstones of their removals."""
         removals: list[tuple[bytes, int]] = []
-        least = self._full_count - _CHANGES_PER_STEP
+        stop_at_count = self._full_count - _CHANGES_PER_STEP
         while self._blocks and self._is_due(self._blocks[0]):
             block = self._blocks.pop(0)
             if self._recent and self._recent[0][0] is block:
@@ -274,10 +288,10 @@ class History:
             self._full_count -= len(block.keys)
             self._full_bytes -= block.size
             self.floor = block.revisions[-1]
-            if self.floor > self._held_after:
+            if self.floor > self._held_after:  # The shipper has not read all of this block yet.
                 self._hold_aside([block])
             removals += block.removals()
-            if len(removals) >= REMOVALS_PER_STEP or self._full_count <= least:
+            if len(removals) >= REMOVALS_PER_STEP or self._full_count <= stop_at_count:
                 break
         self.tombstones = self.tombstones.plus(removals)
 
@@ -285,14 +299,16 @@ class History:
         """Whether to drop the oldest block, because it is compacted (rule 3) or beyond the limits (rules 1 and 2)."""
         count, size, retention = len(self) - self._spared, self.size - self._spared_bytes, self.retention
         count_max = max(retention.changes_min, retention.size // ROOM_PER_CHANGE)
+        # These three reasons hold at any age.
         if oldest.revisions[-1] < self._compacted or size > retention.size or count > count_max:
             return True
+        # Otherwise the block has to be older than the retention's age, and beyond the limits of rule 2 as well.
         return (count > CHANGES_MAX or size > BYTES_MAX) and oldest.time_ms + retention.age_ms <= self._time_ms
 
     # --- questions: each is about a revision that is not below the floor ----------------------------------------------
 
     def after(self, revision: int) -> Iterator[KeyChange]:
-        """The changes after a revision, in order. A record after one may be ELSEWHERE."""
+        """The changes after a revision, in order. In a block that has shed it, a change's `after` is ELSEWHERE."""
         for block, first in self._since(revision):
             yield from map(block.change, range(first, len(block.keys)))
 
@@ -306,14 +322,14 @@ class History:
         return keys
 
     def within(self, span: Span, revision: int, records: SortedMap | None = None) -> Iterator[KeyChange]:
-        """As `after`, for the keys of a span. With the store's records, no record is ELSEWHERE."""
+        """As `after`, for the keys of a span. If the store's `records` are given, the shed records are looked up."""
         for block, first in self._since(revision):
             yield from self._changes(block, block.places(span, first), records)
 
     def within_but(
         self, span: Span, revision: int, records: SortedMap, is_skipped: Callable[[int], bool]
     ) -> Iterator[KeyChange]:
-        """As `within`, but without some revisions, whose changes cost nothing."""
+        """As `within`, but without the revisions that `is_skipped` accepts. Their changes are not even visited."""
         for block, first in self._since(revision):
             while first < len(block.keys):
                 end = bisect_right(block.revisions, block.revisions[first], first)
@@ -327,19 +343,23 @@ class History:
         for place in places:
             revision, key, after = block.revisions[place], block.keys[place], block.after[place]
             if after is ELSEWHERE and records is not None:
+                # Take the record before the key's next change in this block, or else its record at the block's end.
                 later = block.next_place(place)
                 after = self.then(key, block.revisions[-1], records.get(key)) if later is None else block.before[later]
             yield KeyChange(revision, key, block.before[place], after)
 
     def is_surely_unchanged(self, span: Span, revision: int) -> bool:
-        """Whether there are few changes after a revision, and none in a span. It is a quick test."""
+        """Whether a span has not changed after a revision, as far as a few changes of the open block can tell.
+
+        It gives up with False if there are more changes to look at.
+        """
         first = bisect_right(self._revisions, revision)
         if len(self._keys) - first > _FEW_CHANGES or (self._blocks and revision < self._blocks[-1].revisions[-1]):
             return False
         return not any(span[0] <= key < span[1] for key in self._keys[first:])
 
     def growth(self, span: Span, revision: int) -> int:
-        """How many keys more a span has now than at a revision."""
+        """How many more keys a span has now than it had at a revision."""
         return sum(block.growth(span, first) for block, first in self._since(revision))
 
     def then(self, key: bytes, revision: int, now: bytes | None) -> bytes | None:
@@ -348,6 +368,7 @@ class History:
 
     def created_after(self, revision: int) -> set[bytes]:
         """The keys that were not there at a revision, and have been written since."""
+        # Going from the newest change to the oldest, each key ends up with the verdict of its first change.
         was_absent: dict[bytes, bool] = {}
         for block, first in reversed([*self._since(revision)]):
             was_absent.update(zip(block.keys[first:][::-1], map(not_, block.before[first:][::-1]), strict=True))
@@ -371,12 +392,12 @@ class History:
     # --- for shipping -------------------------------------------------------------------------------------------------
 
     def hold(self, revision: int, before_end: Callable[[], None], hurry: Callable[[], object] | None = None) -> None:
-        """Keep the changes after the present revision for `steps`.
+        """Keep all changes after `revision`, which is the present one, until the shipper reads them with `steps`.
 
-        before_end: called by `end`.
+        The shipper calls this after each read, which also lets go of the blocks that were held for that read.
+
+        before_end: called by `end`, so that the shipper can read the last changes while the history still has them.
         hurry: called once, in the middle of a command, when many changes wait to be read.
-
-        The shipper calls this after each read, with the revision that it has reached.
         """
         self._held, self._held_after, self._before_end = [], revision, before_end
         self._hurry, self._unread = hurry, 0
@@ -386,13 +407,17 @@ class History:
         self._held, self._held_after, self._before_end, self._hurry = [], maxsize, None, None
 
     def end(self) -> None:
-        """Announce that the store is about to change in a way that no history tells."""
+        """Tell the shipper that the store is about to change in a way that no history describes, as in a restore."""
         before_end, self._before_end = self._before_end, None
         if before_end is not None:
             before_end()
 
     def anew(self, floor: int) -> History:
-        """An empty history to replace this one. Unless `end` was called, it takes over the shipper's unread changes."""
+        """An empty history to replace this one.
+
+        If the shipper follows this history, and `end` has not been called, the new history takes over its callbacks and
+        holds its unread changes.
+        """
         new = History(floor, retention=self.retention)
         if self._before_end is not None:
             new.hold(self._held_after, self._before_end, self._hurry)
@@ -409,23 +434,26 @@ class History:
 
     @property
     def is_held(self) -> bool:
-        """Whether the shipper follows it. It does not yet follow one that was just loaded."""
+        """Whether the shipper follows this history. It does not yet follow one that was just loaded."""
         return self._held_after < maxsize
 
     @property
     def held_floor(self) -> int:
-        """The earliest revision that `steps` takes."""
+        """The earliest revision that `steps` can begin after. The held blocks may reach below the floor."""
         return min(self.floor, self._held_after)
 
     def steps(
         self, revision: int, records: SortedMap, size: int, boundary: int = 0
     ) -> Iterator[tuple[int, dict[bytes, bytes | None]]]:
-        """The changes after a revision, in steps of one revision or of at most `size` bytes of records.
+        """The changes after a revision for the shipper, in steps of one revision or of at most `size` bytes of records.
 
-        A step is its last revision, and the records of its keys as of then; None for a key that was removed. No step
-        joins changes up to the revision `boundary` with later changes.
+        A step is its last revision, and the records of its keys as of then; None for a key that was removed.
+
+        records: the store's present records, in which shed records are looked up.
+        boundary: a revision at which the shipper wants to stop, so no step joins changes up to it with later ones.
         """
         held = ((block, bisect_right(block.revisions, revision)) for block in self._held)
+        # Blocks are taken off the front, so `blocks` always has the later ones, in which `_record_after` searches.
         blocks = deque(chain(held, self._since(revision)))
         while blocks:
             block, first = blocks.popleft()
@@ -447,7 +475,11 @@ class History:
     # --- for snapshots ------------------------------------------------------------------------------------------------
 
     def frozen(self, store_bytes: int) -> tuple[list[HistoryBlock], list[HistoryBlock]]:
-        """Divide the present blocks into the older ones that a snapshot leaves out, and the later ones that it has."""
+        """Divide the present blocks into the older ones that a snapshot leaves out, and the later ones that it has.
+
+        store_bytes: the store's present size. Going back from the newest block, the snapshot's part ends at the first
+        block that is from a much larger store (rule 4), is compacted, or is beyond the retention's size.
+        """
         blocks = [*self._blocks, self._frozen_block()] if self._keys else [*self._blocks]
         first, room = len(blocks), self.retention.size
         for block in reversed(blocks):
@@ -455,17 +487,22 @@ class History:
             excess = block.grown + block.size - self.grown
             if excess > store_bytes + SHRUNK_BYTES or block.revisions[-1] < self._compacted or room <= 0:
                 break
-            # Removals that are spared may be many times the size, and a server has to be able to load the snapshot.
+            # Spared removals can make the history many times as large as the retention allows. `room` keeps them out of
+            # the snapshot, which a server has to be able to load.
             first, room = first - 1, room - block.size
         return blocks[:first], blocks[first:]
 
     def tail(self) -> list[KeyChange]:
-        """The last changes within TAIL_CHANGES_MAX and TAIL_BYTES_MAX, in whole revisions."""
+        """The last changes within TAIL_CHANGES_MAX and TAIL_BYTES_MAX, in whole revisions.
+
+        A snapshot below level 3 has these with their records, so the tail also ends at a change that has shed its own.
+        """
         changes: list[KeyChange] = []
         size = 0
         for block in chain([self._open], reversed(self._blocks)):
             for change in map(block.change, reversed(range(len(block.keys)))):
                 if len(changes) >= TAIL_CHANGES_MAX or size >= TAIL_BYTES_MAX or change.after is ELSEWHERE:
+                    # This change is left out, so the others of its revision have to go too.
                     return [kept for kept in reversed(changes) if kept.revision != change.revision]
                 changes.append(change)
                 size += CHANGE_BYTES + len(change.before or b"")
@@ -487,6 +524,7 @@ def _record_after(
 
 def _record_at(key: bytes, revision: int, now: bytes | None, later: Iterable[tuple[HistoryBlock, int]]) -> bytes | None:
     """A key's record as of a revision, given its present record and the blocks with the changes since."""
+    # A present record that is no newer than the revision is the answer. Otherwise the key's first later change has it.
     if now is None or revision_of(now) > revision:
         for block, first in later:
             place = block.find(key, first)

@@ -1,9 +1,14 @@
 """The command `replicas`: see in which keys the servers' stores differ, and choose one store.
 
-Replicas should never differ, so this is for the day when a bug or a damaged disk has made them. `diff` lists each
-server's own copy, and merges the lists by key. Programs may write meanwhile, so it reads a key that differs again
-before it reports that key (`_look_again`). `keep` makes the chosen server the leader, from which the others are
-resynced.
+Replicas should never differ, so this is for the day when a bug or a damaged disk has made them.
+
+`diff` lists each server's own copy with stale reads, and merges the lists by key. Programs may write meanwhile, so it
+reads a key that differs again before it reports that key (`_look_again`). A server is *behind* if its own status says
+that it has not caught up with the log. The writes that such a server has yet to apply do not count as differences.
+
+`keep` ends a *dispute*, in which the servers know that their stores differ, but cannot decide which is right. Only the
+leader can end it, and only in favour of its own store. So `keep` first makes the chosen server the leader. The servers
+that differ are then *resynced*, which means that a snapshot of the leader replaces their store.
 """
 
 from __future__ import annotations
@@ -40,6 +45,7 @@ if TYPE_CHECKING:
     from transport.client.one_server import OneServerClient
 
 LOOKS_MAX: Final = 5
+"""How often a key that differs is read again before we give up on it."""
 LOOK_PAUSE_S: Final = 0.1
 """A write reaches the servers one after another.  A difference that stays the same for this long is real."""
 POLL_S: Final = 0.2
@@ -76,6 +82,7 @@ def diff(remote: Remote, prefix: str, limit: int) -> None:
     with ExitStack() as stack:
         clients, unread = _connect(remote, prefix, stack)
         behind = [name for name, client in clients.items() if not client.call("status")["caught_up"]]
+        # One key beyond the limit tells us whether there are more.
         found = [*islice(_differing(clients, behind, prefix), limit + 1)]
     keys = [{"key": key, "servers": [_row(name, item) for name, item in held.items()]} for key, held in found[:limit]]
     report = {"keys": keys, "has_more": len(found) > limit, "compared": [*clients], "behind": behind, "unread": unread}
@@ -105,21 +112,23 @@ def keep(remote: Remote, name: str) -> None:
     leader. Every server with a different store keeps its files as evidence, and is then resynced from NAME.
     """
     grant = _grant(remote)
-    # A key that may not decide goes straight to the server's refusal, which is audited.
+    # If the key file has no right to choose a store, we must not move the leadership for it. We still send the request,
+    # so that the server refuses it and notes that in its audit log.
     if grant is None or not missing_right(grant.role, grant.prefixes, "operate", [EVERY_KEY]):
         _prepare(remote, name)
     report = remote.ask("replicas.keep", {"name": name})
     resynced = [server["name"] for server in report["servers"] if server["result"] == "differs"]
+    # "refilled" is the published name for "resynced".
     remote.show({"kept": name, "refilled": resynced}, _keep_view)
 
 
 def _grant(remote: Remote) -> KeyGrant | None:
-    """The limits of the key file, if it has any."""
+    """The role and the prefixes to which the key file is limited, or None if there is no such limit."""
     return load(remote.key_file).grant if remote.key_file else None
 
 
 def _prepare(remote: Remote, name: str) -> None:
-    """Make a server the leader, if its store is in dispute.  Raises QuorateError."""
+    """Make the named server the leader. Raises QuorateError, also if that server knows of no dispute."""
     peers = remote.ask("raft.peers")
     chosen = next((peer for peer in peers if peer["name"] == name), None)
     if chosen is None:
@@ -142,6 +151,7 @@ def _connect(remote: Remote, prefix: str, stack: ExitStack) -> tuple[dict[str, O
     """A client of each server that can be read, and why the others cannot, by name."""
     clients: dict[str, OneServerClient] = {}
     errors: dict[str, QuorateError] = {}
+    # A member with the role "none" is outside Raft's configuration, so it gets no data.
     peers = [peer for peer in remote.ask("raft.peers") if peer["role"] != "none"]
     if not peers:
         raise QuorateError(
@@ -179,6 +189,7 @@ def _differing(
 
 
 def _listed(name: str, client: OneServerClient, prefix: str) -> Iterator[tuple[bytes, str, store.Found]]:
+    """Yield all of one server's keys in order, each as a tuple that sorts by key and then by the server's name."""
     page = _page(client, prefix, "")
     while True:
         yield from ((key_bytes(found.key), name, found) for found in page.items)
@@ -195,14 +206,16 @@ def _look_again(clients: Mapping[str, OneServerClient], behind: Container[str], 
     """
     before: Held | None = None
     for _ in range(LOOKS_MAX):
+        # The first key with the prefix `key` is the key itself, if it exists. A page also tells the server's revision.
         pages = {name: _page(client, key, "", limit=1) for name, client in clients.items()}
         held = {name: next((item for item in page.items if item.key == key), None) for name, page in pages.items()}
         changed_at = max((item.revision for item in held.values() if item), default=0)
         # A server that is behind counts only if it has reached the key's latest change.
-        due = [item for name, item in held.items() if name not in behind or pages[name].revision >= changed_at]
-        if len({item.value if item else None for item in due}) == 1:
+        compared = [item for name, item in held.items() if name not in behind or pages[name].revision >= changed_at]
+        if len({item.value if item else None for item in compared}) == 1:
             return None
         versions = {(item.revision, item.value) for item in held.values() if item}
+        # A dict keeps only one value for each revision.
         has_two_values_at_one_revision = len(dict(versions)) < len(versions)
         if has_two_values_at_one_revision or held == before:
             return held
@@ -232,6 +245,7 @@ def _make_leader(remote: Remote, name: str) -> None:
             "`replicas diff` shows"
         ) from None
     until_led = retry_if_exception_type(ClientError) | retry_if_result(lambda status: not status["leader"])
+    # If no leader appears in time, we go on, and the caller's next request reports that.
     with suppress(RetryError):
         Retrying(retry=until_led, stop=stop_after_delay(remote.timeout_s), wait=wait_fixed(POLL_S))(
             remote.ask, "status"

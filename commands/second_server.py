@@ -23,16 +23,24 @@ def with_advice(error: QuorateError, config: NodeConfig, arguments: Sequence[str
     """The error of a failed start, with a command that works if another server of this machine is in the way.
 
     arguments: the command line after `start`.
+
+    We advise only a server on loopback, and only after three errors: its data directory is taken (InUseError), its port
+    is taken (LinkError), or its only --peer is its own address, as when --bind was forgotten. Then it depends on
+    whether a Quorate server answers at the address that this one wants:
+
+    - If one does, the command gets a free --bind, and that server as --peer unless it has peers.
+    - If none does, but the directory is taken, then its server listens at an address that we do not know. With peers,
+      the command needs only a new directory. Without them, we can advise only in words.
+    - If none does after one of the other two errors, no server is in the way, and we add nothing.
     """
     from actors.server.process import second_port
 
     own = parse_address(config.advertised)
-    # `knows_only_itself` means that the only --peer is this server's own address, as when --bind was forgotten.
     is_own_peer = isinstance(error, ConfigError) and config.knows_only_itself
     if not own.is_loopback or not (is_own_peer or isinstance(error, InUseError | LinkError)):
         return error
-    # InUseError means that the data directory is taken, and LinkError that the port is. `changes` collects the options
-    # that the suggested command needs.
+    # `changes` collects the options that the suggested command needs. It gets a new data directory, except after the
+    # error about --peer, which shows that this directory is free and belongs to no cluster yet.
     changes = {} if is_own_peer else {"--data-dir": str(_new_directory(config.data_dir))}
     if _is_a_server(config):
         changes["--bind"] = format_address(own.host, second_port(config))
@@ -44,6 +52,7 @@ def with_advice(error: QuorateError, config: NodeConfig, arguments: Sequence[str
         # Without a peer, the server would start a cluster of its own.
         return _with_line(error, "give it a new --data-dir, and the running server's address as --peer")
     if is_own_peer:
+        # The command names the same directory. And the real mistake is the shared address, so we say that instead.
         changes["--data-dir"] = str(config.data_dir)
         error = ConfigError(f"another server already listens on {own}, which this server would use too")
     command = shlex.join(_changed(arguments, changes))
@@ -73,11 +82,11 @@ def _new_directory(taken: Path) -> Path:
 
 
 def _changed(arguments: Sequence[str], changes: Mapping[str, str]) -> Iterator[str]:
-    """The arguments, with new values for these options."""
+    """Yield the arguments without the options of `changes`, and then those options with their new values."""
     rest = iter(arguments)
     for argument in rest:
         if argument in changes:
-            next(rest, None)
+            next(rest, None)  # Skip the old value too. The next test is for the form --option=value.
         elif argument.partition("=")[0] not in changes:
             yield argument
     for option in sorted(changes):

@@ -1,4 +1,8 @@
-"""The command `tokens`: make bearer tokens for HTTP, and add them to the file for `start --http-tokens`."""
+"""The command `tokens`: make bearer tokens for HTTP, and add them to the file for `start --http-tokens`.
+
+That file is TOML, with a table `[[token]]` for each token. Servers read each table as a *grant*, which has the token's
+name, hash, role and prefixes. We only append text, so that the file's comments and layout stay as they are.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +55,7 @@ def generate(file: Path, name: str, role: str, prefixes: tuple[str, ...]) -> Non
 
     if not name.isprintable():
         raise click.BadParameter("the name must contain only printable characters", param_hint="--name")
-    known, gap = (read_grants(file), _missing_newline(file)) if file.exists() else ([], "")
+    known, missing_newline = (read_grants(file), _missing_newline(file)) if file.exists() else ([], "")
     if any(grant.name == name for grant in known):
         raise QuorateError(
             f"{file} already has a token named {name}. Choose another name, or remove that token from the file"
@@ -64,9 +68,11 @@ def generate(file: Path, name: str, role: str, prefixes: tuple[str, ...]) -> Non
         f"name = {_quoted(name)}",
         f'sha256 = "{sha256(token.encode()).hexdigest()}"',
         f'role = "{role}"',
+        # The empty prefix allows all keys.
         f"prefixes = [{', '.join(map(_quoted, prefixes or ['']))}]",
     ]
-    text = gap + "\n".join([*entry, "", ""])
+    text = missing_newline + "\n".join([*entry, "", ""])
+    # A server would refuse to read a larger file.
     if file.exists() and file.stat().st_size + len(text.encode()) > FILE_BYTES_MAX:
         raise QuorateError(f"{file} would exceed the limit of {FILE_BYTES_MAX} bytes. Remove a token first")
     try:
@@ -78,12 +84,13 @@ def generate(file: Path, name: str, role: str, prefixes: tuple[str, ...]) -> Non
 
 
 def _quoted(text: str) -> str:
-    # TOML reads strings of JSON, except for surrogate pairs, which this leaves unescaped, and a bare DEL.
+    # A string of JSON is also one of TOML, with two exceptions. TOML has no escaped surrogate pairs, so we leave all
+    # characters beyond ASCII unescaped. And TOML forbids a bare DEL, which JSON allows.
     return json.dumps(text, ensure_ascii=False).replace("\x7f", "\\u007f")
 
 
 def _missing_newline(path: Path) -> str:
-    """The line end that the file lacks before more lines, or "".  Raises QuorateError."""
+    """Return a newline if the file does not end with one, or else "". Raises QuorateError if it is not UTF-8."""
     data = path.read_bytes()
     if encoding_of(data) != "UTF-8":
         raise QuorateError(f"{path} is {encoding_of(data)} text: save it as UTF-8, so that a token can be added")
@@ -95,8 +102,9 @@ def append(path: Path, text: str) -> None:
     was_there = path.exists()
     fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, mode=0o600)
     try:
-        before = os.fstat(fd).st_size
+        size_before = os.fstat(fd).st_size
         try:
+            # The descriptor stays open, because we need it to sync the file, or to cut it back.
             with open(fd, "a", encoding="utf-8", closefd=False) as file:
                 file.write(text)
             full_sync(fd)
@@ -105,7 +113,7 @@ def append(path: Path, text: str) -> None:
                     sync(path.parent)
         except OSError:
             with suppress(OSError):
-                os.ftruncate(fd, before)
+                os.ftruncate(fd, size_before)
                 if not was_there:
                     path.unlink()
             raise

@@ -1,7 +1,9 @@
 """The command `top`: members, roles, lag and throughput, kept up to date on a terminal.
 
-Rates come from two answers of the same server.  Committed entries are those of the whole cluster, and requests those of
-this server's clients.
+Every second we take a *sample*, which is one server's answers to four requests. The rates come from the difference
+between two samples. Committed entries are those of the whole cluster, and requests those of this server's clients.
+
+If the output is not a terminal, or --format asks for something other than a table, we take two samples and print once.
 """
 
 from __future__ import annotations
@@ -36,7 +38,13 @@ Json = dict[str, Any]
 
 @frozen
 class ServerSample:
-    """What a server answered at one time.  at: this machine's monotonic clock, in seconds."""
+    """What a server answered at one time.
+
+    at: this machine's monotonic clock, in seconds.
+    members, peers: the servers as gossip sees them, and as Raft does.
+    requests: the server's counters. "writes" and "reads" each have the number of `commands` so far, and a histogram of
+        latencies, `buckets`, whose upper bounds are in "bounds_s".
+    """
 
     at: float
     status: Json
@@ -65,6 +73,7 @@ def top(remote: Remote) -> None:
 
 def _sample(poller: LongPoller, *, is_table: bool = True) -> ServerSample:
     answers = [poller.ask(op) for op in ("status", "members", "raft.peers", "requests")]
+    # `plain` escapes the control characters in names, which would garble a table. Other formats get the exact texts.
     return ServerSample(time.monotonic(), *(plain(answers) if is_table else answers))
 
 
@@ -74,7 +83,7 @@ def _sample(poller: LongPoller, *, is_table: bool = True) -> ServerSample:
 def rates(before: ServerSample, after: ServerSample) -> Json:
     """The per-second rates between two samples, and the 99th percentile of request latency.
 
-    The rates are 0 if a counter began anew with its actor.
+    A restarted actor begins its counters anew. A difference that is negative for that reason counts as 0.
     """
     elapsed_s = max(after.at - before.at, 1e-3)
     commits = after.status["commit_index"] - before.status["commit_index"]
@@ -88,7 +97,10 @@ def rates(before: ServerSample, after: ServerSample) -> Json:
 
 
 def quantile_ms(bounds_s: Sequence[float], counts: Sequence[int], share: float) -> float | None:
-    """The lowest bound below which this share of the counts is; None without counts."""
+    """Return the upper bound of the bucket that holds a quantile, such as 0.99, or None if nothing was counted.
+
+    `counts` has one more bucket than there are bounds, for all longer durations. For that one we return the last bound.
+    """
     total = sum(counts)
     if not total:
         return None
@@ -108,9 +120,10 @@ def _report(before: ServerSample, after: ServerSample) -> Json:
 def rows(sample: ServerSample) -> list[tuple[str, ...]]:
     """One row per member, and one per server of the Raft configuration that is not a member."""
     peers = {peer["id"]: peer for peer in sample.peers}
+    # Each member takes its peer out of `peers`, which leaves the servers that gossip does not know.
     known = [(member, peers.pop(member["id"], {})) for member in sample.members]
-    lost = [({"name": peer["name"], "address": peer["address"]}, peer) for peer in peers.values()]
-    return [_row(member, peer) for member, peer in [*known, *lost]]
+    only_in_raft = [({"name": peer["name"], "address": peer["address"]}, peer) for peer in peers.values()]
+    return [_row(member, peer) for member, peer in [*known, *only_in_raft]]
 
 
 def _row(member: Json, peer: Json) -> tuple[str, ...]:
@@ -172,16 +185,17 @@ def _screen(before: ServerSample, after: ServerSample, last_error: str, width: i
     from rich.table import Table
     from rich.text import Text
 
+    # We turn the rows into columns, so that we can drop some. Each column has its heading as its first cell.
     columns = {cells[0]: cells for cells in zip(COLUMNS, *rows(after), strict=True)}
     for name in _DISPENSABLE:
-        # Columns are two cells apart.
+        # A column is as wide as its widest text, and there are two blanks between columns.
         if sum(max(map(cell_len, cells)) + 2 for cells in columns.values()) - 2 > width:
             del columns[name]
     shown = Table(box=None, pad_edge=False, header_style="bold")
     for name in columns:
         shown.add_column(name, justify="right" if name in ("LAG", "RTT") else "left", overflow="fold")
-    for row in [*zip(*columns.values(), strict=True)][1:]:
-        # As Text: a name may contain rich's markup.
+    for row in [*zip(*columns.values(), strict=True)][1:]:  # These are rows again, without the headings.
+        # Each cell is a `Text`, because rich would read markup in a plain string, and a name may contain some.
         shown.add_row(*(Text(cell, style=_STYLES.get(cell, "")) for cell in row))
     style = "" if after.status["quorum"] else "bold red"
     return Group(
@@ -195,6 +209,7 @@ def _screen(before: ServerSample, after: ServerSample, last_error: str, width: i
 
 def _wrapped(text: str, width: int) -> str:
     """Break a line between its parts, so that no number is parted from its unit."""
+    # A part ends after a comma or a semicolon with its blank, or after three blanks.
     first, *parts = re.split("(?<=[,;] )|(?<=   )", text)
     lines = [first]
     for part in parts:
@@ -206,4 +221,5 @@ def _wrapped(text: str, width: int) -> str:
 
 def _is_quit(within_s: float) -> bool:
     """Wait for `within_s`, or until a key that quits is pressed; returns whether one was."""
+    # Byte 3 is Ctrl-C, in case the terminal delivers it as a key.
     return bool(set(b"qQ\x03").intersection(read_keys(within_s)))

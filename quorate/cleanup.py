@@ -1,10 +1,15 @@
 """`Cleanup`, which gives back what a client's callers have held: locks, places in their queues, leases and claims.
 
-A cancelled task cannot do that itself.  anyio cancels each of its later awaits too, and a call that is cancelled in the
-client's queue is never sent.  So each release is a task of the client, which the caller only waits for.
+A cancelled task cannot reliably do that itself. Under anyio, each of its later awaits is cancelled too, and the client
+never sends a call that is cancelled while it waits to be sent. So each *release* runs in a task of its own, which the
+caller only waits for.
 
-Before a client closes, `Cleanup.finish` waits a moment for three things: the releases under way (`start`), the holders
-that were cancelled and are about to release (`hold`), and the tasks that wait for a lock, which it cancels (`waiting`).
+Before a client closes, `Cleanup.finish` waits a moment for three things:
+
+- the releases under way, which `start` has begun;
+- the *holders* that were cancelled and are about to release. A task becomes a holder by calling `hold`;
+- the *waiters*, which are the tasks inside a `waiting` block, such as those in the queue of a lock. `finish` cancels
+  that block, so that they leave the queue while the client still works.
 """
 
 from __future__ import annotations
@@ -23,7 +28,7 @@ class _Waiter(NamedTuple):
     """A task inside `Cleanup.waiting`, such as one in the queue of a lock."""
 
     scope: asyncio.Timeout
-    """It has no deadline. `finish` gives it one, which cancels the block without cancelling the whole task."""
+    """A timeout without a deadline. `finish` makes it expire, which cancels the block but not the whole task."""
     has_left: asyncio.Future[None]
     """It is done when the task has left the block, and so has begun its releases."""
     is_closed: asyncio.Event
@@ -61,7 +66,7 @@ class Cleanup:
 
     @asynccontextmanager
     async def waiting(self) -> AsyncIterator[None]:
-        """A block that `finish` cancels while the client can still release.  It then raises Unreachable."""
+        """Mark a block as a wait that closing the client ends. In that case, the block raises Unreachable."""
         waiter = _Waiter(asyncio.timeout(None), asyncio.get_running_loop().create_future(), asyncio.Event())
         self._waiters.add(waiter)
         try:
@@ -70,7 +75,7 @@ class Cleanup:
             return
         except TimeoutError:
             if not waiter.scope.expired():
-                raise
+                raise  # This timeout is the block's own, and does not come from `finish`.
         finally:
             self._waiters.discard(waiter)
             waiter.has_left.set_result(None)
@@ -80,7 +85,10 @@ class Cleanup:
         raise Unreachable("the client was closed")
 
     async def finish(self, other_work: asyncio.Future[Any], timeout_s: float) -> None:
-        """Before a close: end the waiters, and wait for the releases.  A cancellation is raised only afterwards."""
+        """Before a close, end the waiters, and wait up to `timeout_s` for the releases and for `other_work`.
+
+        If the closing task is cancelled, we still wait, and raise the cancellation afterwards.
+        """
         now = asyncio.get_running_loop().time
         deadline, waiters = now() + timeout_s, [*self._waiters]
         for waiter in waiters:
@@ -103,7 +111,11 @@ class Cleanup:
             raise cancellation
 
     def _due(self) -> list[asyncio.Future[Any]]:
-        """The releases, also those of cancelled holders.  Any other holder still works, so its lock must stay."""
+        """Return the releases under way, and the futures of the cancelled holders, which are about to release.
+
+        A holder that was not cancelled still works, so its lock must stay. The task that closes the client is left out
+        too, because it would wait for itself.
+        """
         closer = asyncio.current_task()
         leaving = (left for left, task in self._holders.items() if task.cancelling() and task is not closer)
         return [*self._releases, *leaving]
@@ -113,7 +125,11 @@ _WITHOUT_CLIENT: Final = Cleanup()
 
 
 def cleanup_of(machine: object) -> Cleanup:
-    """A client's `Cleanup`. Other backends, such as a `Node`, share one that only keeps tasks alive."""
+    """Return a client's `Cleanup`.
+
+    `machine` may also be something else that takes commands, such as a `Node`. All of those share one `Cleanup`, which
+    nobody finishes. It only holds their releases, because asyncio keeps no strong reference to a task.
+    """
     return getattr(machine, "_cleanup", _WITHOUT_CLIENT)
 
 

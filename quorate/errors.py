@@ -62,7 +62,10 @@ class Duplicate(QuorateError, ValueError):  # noqa: N818 - as above
 
 
 class StoredDuplicate(Duplicate, BadRequest):
-    """The servers have refused the write. They do not name the other row, which the caller may have no right to."""
+    """A `Duplicate` that the servers have found, rather than the calling process.
+
+    The servers do not name the other row, because the caller may have no right to read it.
+    """
 
     refused_key = ""
     """After a call to a replicated object, the stored key of the row that was refused."""

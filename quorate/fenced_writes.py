@@ -6,7 +6,11 @@ that of the original command. So the servers need to know nothing of fences.
 
 That comparison is the fence's *guard*. The caller's fences are in two context variables (held_locks.py): HOLDS has its
 locks, and WORK its singleton or job. A fence `applies` until its lock is released in the ordinary way, because a task
-that outlives the lock's block may then write freely.
+that outlives the lock's block may then write freely. The fence of a lost lock applies for ever.
+
+A transaction runs `then` if all comparisons in `when` hold, and `otherwise` if not. Some transactions cannot carry the
+guards, because they would become too large, or because a failed guard would run a write in `otherwise`. For those we
+can only read the guards just before we send the write, so a lock that is lost in between goes unnoticed.
 """
 
 from __future__ import annotations
@@ -35,6 +39,7 @@ _LOST: Final = "the lock, the singleton or the job that this write belongs to ha
 async def propose_fenced(machine: Machine, holder: object, command: bytes, timeout_s: float | None) -> bytes:
     """Send a write, and return the answer that it would get without a fence. Raises LeaseLost.
 
+    machine: what sends the commands. command: the encoded write.
     holder: the `Client` behind the machine. Only what this client holds counts, because another client may be of
         another cluster, or may have no right to the holder's keys.
     """
@@ -43,6 +48,7 @@ async def propose_fenced(machine: Machine, holder: object, command: bytes, timeo
     except msgspec.ValidationError:  # An argument has a wrong type, and the store will say which.
         return await machine.propose(ForStore(command), timeout_s=timeout_s)
     plain = _as_transaction(write)
+    # We go round again only if a guard has failed because its lock was released. The write then needs fewer fences.
     while fences := _fences_for(plain, holder):
         # A lock that is lost by our own clock fails at once. Only the servers judge a singleton or a job, so that work
         # which is being stopped can still clean up.
@@ -50,23 +56,27 @@ async def propose_fenced(machine: Machine, holder: object, command: bytes, timeo
             if held_lock in fences:
                 held_lock.check()
         fenced = _with_guards(plain, fences)
-        if fenced is None:  # The best that we can do is to check just before.
+        if fenced is None:  # The write cannot carry the guards, so we check them, and then send it as it is.
             if await _are_held(machine, fences, timeout_s):
                 break
         else:
             answer = result_of(await machine.propose(ForStore(fenced), timeout_s=timeout_s), kv.Answered)
-            # The answer does not say which comparison has failed. But a fence that is still held was also held before,
-            # so in that case it was one of the caller's own.
+            # The answer does not say which comparison has failed. But a fence that is still held was also held before.
+            # In that case it was one of the write's own comparisons, and the failure is the write's proper answer.
             if answer.succeeded or (plain.when and await _are_held(machine, fences, timeout_s)):
                 return kv.encode(_answer_to(write, answer))
         if all(fence.applies() for fence in fences):
             raise LeaseLost(_LOST)
-        # A lock has been released in the meantime, and so no longer fences the tasks of its block.
+        # A lock has been released in the meantime, and so no longer fences the tasks that its block has started.
     return await machine.propose(ForStore(command), timeout_s=timeout_s)
 
 
 def _fences_for(write: kv.Txn, holder: object) -> list[WriteFence]:
-    """The fences that this write needs. A transaction that already compares a guard deals with that loss itself."""
+    """Return the fences that this write needs.
+
+    If a transaction already compares a guard, we leave that fence out, because its caller wants to see the failure in
+    the answer, and not as LeaseLost.
+    """
     if _only_reads(write.then) and _only_reads(write.otherwise):
         return []
     around: list[WriteFence | None] = [*HOLDS.get(), WORK.get()]
@@ -88,18 +98,21 @@ def _with_guards(write: kv.Txn, fences: list[WriteFence]) -> bytes | None:
 
 
 async def _are_held(machine: Machine, fences: list[WriteFence], timeout_s: float | None) -> bool:
+    """Read the guards' keys, and return whether all guards hold."""
     for fence in fences:
         guard = fence.comparison
         try:
             found = result_of(await machine.read(ForStore(kv.get(guard.key)), timeout_s=timeout_s), kv.Found)
         except NotFound:
             return False
+        # A lock's key must still have its revision. A job's guard has another test, and its key only has to exist.
         if guard.test == "==" and found.revision != guard.operand:
             return False
     return True
 
 
 def _as_transaction(write: _Write) -> kv.Txn:
+    """Return a transaction that does what the write does."""
     match write:
         case kv.Txn():
             return write
@@ -107,8 +120,10 @@ def _as_transaction(write: _Write) -> kv.Txn:
             return kv.Txn([], [*map(kv.Put, write.keys, write.values)], [])
         case kv.PutIf():
             has_revision = kv.Compare(write.key, "revision", "==", write.revision)
+            # The error of a conflict names the key's present revision, so `otherwise` reads the key.
             return kv.Txn([has_revision], [kv.Put(write.key, write.value)], [kv.Get(write.key)])
         case kv.Cas():
+            # An absent key has the revision 0.
             is_absent = kv.Compare(write.key, "revision", "==", 0)
             is_old = is_absent if write.old is None else kv.Compare(write.key, "value", "==", write.old)
             return kv.Txn([is_old], [kv.Put(write.key, write.new)], [])
@@ -125,6 +140,6 @@ def _answer_to(write: _Write, answer: kv.Answered) -> kv.Answered | kv.Changed |
             return kv.conflict(write.key, present.revision if isinstance(present, kv.Found) else 0, write.revision)
         case kv.Cas() if not answer.succeeded:
             return kv.Failed("conflict", frozen_texts.CONFLICT.format(kv.shown(write.key), frozen_texts.OTHER_VALUE))
-        case kv.Delete() if answer.results == [False]:
+        case kv.Delete() if answer.results == [False]:  # The result of a delete says whether the key existed.
             return kv.not_found(write.key)
     return kv.Changed(answer.revision)

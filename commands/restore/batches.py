@@ -1,20 +1,27 @@
-"""`restore` by ordinary writes: with a key file for some prefixes, or into a program's own store.
+"""`restore` by ordinary writes, which is not atomic.
 
-Unlike the restore of keys.py, this is not atomic. `_restore` has these steps:
+This is the fallback for a key file that is limited to some prefixes, and for a *program's own store*, which is a
+subclass of the key-value store and may refuse etcd's commands. `_restore` has these steps:
 
 1. Raise the store's revision, so that the restored keys get revisions above those of the backup.
-2. Suspend the unique indexes, by writing a *pause* into each instance and deleting the flags that make indexes unique.
+2. Suspend the unique indexes, because an old and a restored row may share a value while the batches arrive. An index is
+   unique while an empty key, its *flag*, is stored beside its definition. So we delete the flags, and also write a
+   *pause* into each instance, which is a key that lets the instance have duplicates.
 3. Write the keys without a lease. With --replace, compare the backup with a copy of the store, and write or delete only
    what differs.
 4. Write the keys that had a lease. They get a new lease of the same length, which nobody renews, because a lock in a
    backup would otherwise be held for ever.
 5. Write the backup's flags of unique indexes, and end the pauses.
 
-A put keeps the deadline that its key has. So if the backup or the store has deadlines, commits take the place of puts.
+A key that expires has a *deadline*. A put can neither set nor remove one, so if the backup or the store has deadlines,
+we write with commits, as replicated classes do. A *large delete* is one that the servers carry out in many steps. It
+may still be under way, because a mistaken delete is a usual reason for a restore.
 
 `Table.add` must never give out a key twice. So its *counters* are only ever raised, and the *blocks* of keys that
 processes had reserved are left out. The `survey` is what a first pass has learned about the backup. Its `jumps` are the
 counters that must be raised further, because writes after the backup may be lost.
+
+Throughout, `wanted` is the backup, and `present` is the copy of the store, which is in a backup's format too.
 """
 
 from __future__ import annotations
@@ -80,6 +87,7 @@ class _RestoredRow(NamedTuple):
     key: str
     value: bytes
     deadline: int = 0
+    """When the key expires, in milliseconds since 1970, or 0 for never. For a claim it may be the time that is left."""
 
 
 class _PutBatch(Protocol):
@@ -124,16 +132,17 @@ async def _restore(
             await asyncio.to_thread(_check_only_locks, remote)
         remote.audit("restore", "begun", **details)  # this process may not live to report the end
         stack.enter_context(remote.audited("restore", **details))
-        with suppress(Refused):  # by a key file for some prefixes
+        with suppress(Refused):  # A key file for some prefixes may not do this, and the restore goes on without it.
             await _raise_revision(client, _reader(wanted).head)
         # Reading the backup fills this with the keys that had a lease, by its length in milliseconds.
         leased: defaultdict[int, list[_RestoredRow]] = defaultdict(list)
         deleted = 0
         put = partial(_put_but_higher_counters, client, await _choose_put(client, survey))
-        # The rows arrive in batches, so two of them may share a unique value for a while, or even in the backup.
+        # Even an empty store needs the pause, because the backup itself may have duplicates in a unique index.
         await stack.enter_async_context(_unique_indexes_paused(client, wanted))
-        # `unique_flags` has the flag's key for each index of the backup, and says whether the backup has that flag. So
-        # all of them are deleted here, and those that the backup has are written at the end.
+        # `unique_flags` has the flag's key for each index of the backup, and says whether the backup has that flag. We
+        # delete all of them here, and write those that the backup has at the end. Without --force or --replace, the
+        # store has only locks, and so no flags.
         if force or present:
             await _send("deleted", (_RestoredRow(key, b"") for key in survey.unique_flags), partial(_delete, client))
         if present is None:
@@ -151,14 +160,15 @@ async def _restore(
 async def _unique_indexes_paused(client: Client, file: BinaryIO) -> AsyncIterator[None]:
     """Let each instance of the backup have duplicates in its unique indexes during the block.
 
-    Deleting the flags is not enough. A class may have a rule that makes an index unique in all its instances, and this
-    key file can neither see nor delete that.
+    Deleting the flags is not enough. A class may have a rule that makes an index unique in all its instances. That rule
+    is stored outside the instances, where a limited key file can neither see nor delete it.
     """
 
     async def pause(batch: list[_RestoredRow]) -> None:
         keys = [row.key for row in batch]
         commit = TimedCommit(writes=dict.fromkeys(keys, b""), expiries=dict.fromkeys(keys, _PAUSE_MS))
-        with suppress(Refused, StoreFull):  # Then only a duplicate stops the restore.
+        # Without the pause, the restore still succeeds unless it meets a duplicate.
+        with suppress(Refused, StoreFull):
             await client.propose(ForStore(encode(commit)))
 
     pauses = [_RestoredRow(instance + UNIQUE_PAUSE, b"") for instance in await asyncio.to_thread(_instances_in, file)]
@@ -177,6 +187,7 @@ def _instances_in(file: BinaryIO) -> list[str]:
     instances: list[str] = []
     for pairs in _reader(file).pairs():
         for key, _ in pairs:
+            # The keys are sorted, so we can skip the rest of the instance that was found last.
             if key.startswith(ROOT) and not (instances and key.startswith(instances[-1])):
                 path = key_path_of(key)
                 if path and path.is_row:
@@ -193,11 +204,13 @@ def _check_only_locks(remote: Remote) -> None:
 async def _raise_revision(client: Client, head: Head) -> None:
     """Raise the store's revision above every one that the backup's cluster can have used, and drop the history."""
     raised = await client.propose(ForStore(encode(RaiseRevision(head.revision))))
-    # The answer tells the store's present revision, from which the real first revision follows. A program's own store
-    # may refuse these commands, and then keeps its revisions.
+    # The answer tells the store's present revision. `new_epoch` needs that to choose the revision at which the store
+    # goes on, which is normally the time in microseconds. A program's own store may refuse these commands, and then
+    # keeps its revisions.
     with suppress(EtcdError):
         _, first = new_epoch(head, etcd_result(raised).revision)
-        # Loading no keys drops the history. The two steps go in one request, so that no write comes between them.
+        # Loading no keys drops the history, but only if the store is exactly at `after`. So we send both steps at once,
+        # which makes the client put them into one request, and no write comes between them.
         steps = RaiseRevision(first), LoadRequest(after=first, revision=first + 1, kvs=[])
         await asyncio.gather(*(client.propose(ForStore(encode(step))) for step in steps))
 
@@ -212,7 +225,7 @@ async def _replace(
 ) -> int:
     """Make the keys without a lease equal those of the backup.  Returns how many were deleted.
 
-    wanted: the backup. present: a copy of the store. For each key, `then` is its row in the one and `now` in the other.
+    For each key, `then` is its row in the backup, and `now` is its row in the copy of the store.
     """
 
     async def delete(should_go: Callable[[_RestoredRow, _RestoredRow | None], bool]) -> int:
@@ -230,6 +243,7 @@ async def _replace(
 
     write = partial(_write, survey, changed, partial(put, force=True))
     # The keys that the backup lacks are deleted first, because that makes room below a quota.
+    # The second `delete` below is not counted, because its keys come back.
     deleted = await delete(lambda _, then: then is None)
     try:
         await write()
@@ -244,8 +258,8 @@ async def _replace(
 def _is_counter_ahead(now: _RestoredRow | None, then: _RestoredRow) -> bool:
     """Whether the store's counter is already higher than the backup's, and so needs no write.
 
-    `_raise_counters` would write it to save it from a large delete. That is not needed here, because the copy of the
-    store has no keys that such a delete will remove.
+    `_raise_counters` writes even such a counter, to save it from a large delete. That is not needed here, because `now`
+    comes from the copy of the store, which has no keys that a large delete will remove.
     """
     return now is not None and is_counter(key_bytes(now.key)) and is_ahead(now.value, then.value)
 
@@ -255,7 +269,7 @@ async def _write(
     read: Callable[[], Iterator[_RestoredRow]],
     put: Callable[[list[_RestoredRow]], Coroutine[Any, Any, None]],
 ) -> None:
-    """Write the rows that each call of `read` yields."""
+    """Write the rows that `read` yields. Each call of `read` must begin again, because we may need three passes."""
     if not survey.has_keyed_jobs:
         await _send("restored", read(), put)
         return
@@ -266,9 +280,9 @@ async def _write(
 def _pass_of(key: str) -> int:
     """In which of three passes a key is written, if the backup has jobs with keys.
 
-    A locator is the row that says where the jobs with one key are. Locators go first, because the store updates a
-    locator as soon as a restored job is due. Claims go last, because a claim that expires must find the newer job with
-    its key.
+    A job's key is the name by which a queue recognises the same job, and a locator is the row that says where the jobs
+    with one key are. Locators go first, because the store updates a locator as soon as a restored job is due. Claims go
+    last, because a claim that expires gives way to a newer job with its key, which must be there by then.
     """
     if is_locator(key):
         return 0
@@ -281,7 +295,10 @@ def _reader(file: BinaryIO) -> BackupReader:
 
 
 def _permanent(file: BinaryIO, leased: defaultdict[int, list[_RestoredRow]] | None = None) -> Iterator[_RestoredRow]:
-    """The pairs without a lease, except the pauses of another restore.  `leased` gets the others, by TTL."""
+    """Yield a file's rows that have no lease. The others are added to `leased`, under their lease's length.
+
+    A pause is left out, because it belongs to a restore that was under way when the file was made.
+    """
     # The backup may be read several times, and each pass collects the leased keys anew.
     if leased:
         leased.clear()
@@ -300,7 +317,10 @@ def _permanent(file: BinaryIO, leased: defaultdict[int, list[_RestoredRow]] | No
 def _to_restore(
     file: BinaryIO, survey: BackupSummary, leased: defaultdict[int, list[_RestoredRow]] | None = None
 ) -> Iterator[_RestoredRow]:
-    """The rows to write. The flags of unique indexes are left out, because they come last."""
+    """Yield the rows to write, with the counters that jump already raised.
+
+    The blocks of `Table.add` are left out, and so are the flags of unique indexes, which are written last.
+    """
     for row in _permanent(file, leased):
         key = key_bytes(row.key)
         if key in survey.jumps:
@@ -310,7 +330,8 @@ def _to_restore(
 
 
 async def _put_but_higher_counters(client: Client, put: _PutBatch, batch: list[_RestoredRow], *, force: bool) -> None:
-    """Write a batch, but only raise the counters of `Table.add` in it. Programs may be raising them too."""
+    """Write a batch, but never lower a counter of `Table.add`. Programs may be raising the counters too."""
+    # Without `force`, `put` writes only keys that do not exist, so it cannot lower anything.
     counters = [row for row in batch if force and is_counter(key_bytes(row.key))]
     if counters:
         await _raise_counters(client, counters)
@@ -323,7 +344,7 @@ async def _raise_counters(client: Client, rows: list[_RestoredRow]) -> None:
 
     An unchanged counter is written too, because a large delete in progress would otherwise remove it.
     """
-    # The reads wait for each other, because a thousand calls at once would time out under a server's --rate-limit.
+    # We read one counter after the other, because a thousand calls at once would time out under --rate-limit.
     pairs = [(row, await client.kv.get(row.key)) for row in rows]
     unchanged = [Compare(row.key, "revision", "==", found.revision if found else 0) for row, found in pairs]
     if not (await client.kv.txn(unchanged, [Put(row.key, _highest(row, found)) for row, found in pairs])).succeeded:
@@ -332,13 +353,14 @@ async def _raise_counters(client: Client, rows: list[_RestoredRow]) -> None:
 
 
 async def _raise_counter(client: Client, row: _RestoredRow, found: Found | None) -> None:
+    """Write one counter by compare-and-swap, until it succeeds. found: the counter as it was last read."""
     while True:
         with suppress(Conflict):
             await client.kv.put(row.key, _highest(row, found), revision=found.revision if found else 0)
             return
         found = await client.kv.get(row.key)
         if found and not is_ahead(row.value, found.value):
-            return  # A program has just written the counter, which protects it from the delete too.
+            return  # A program has just written a value that is high enough, which saves it from a large delete too.
 
 
 def _highest(row: _RestoredRow, found: Found | None) -> bytes:
@@ -348,7 +370,7 @@ def _highest(row: _RestoredRow, found: Found | None) -> bytes:
 def _merge_join(
     pairs: Iterator[_RestoredRow], others: Iterator[_RestoredRow]
 ) -> Iterator[tuple[_RestoredRow, _RestoredRow | None]]:
-    """Each pair, with that of its key among the others.  Both are in the order of the store."""
+    """Yield each row of `pairs` with the row of `others` that has its key, or None. Both are sorted by key."""
     other = next(others, None)
     for row in pairs:
         while other is not None and other.key != row.key and key_bytes(other.key) < key_bytes(row.key):
@@ -365,7 +387,7 @@ async def _send(
     try:
         batches = _batches(pairs)
         # Eight batches are sent at a time. The next ones are read in a thread, because the next difference may be a
-        # million keys away, and the calls under way would time out if the loop were blocked.
+        # million keys away with --replace, and the calls under way would time out if the loop were blocked.
         while ready := await asyncio.to_thread(lambda: [*islice(batches, 8)]):
             await asyncio.gather(*in_flight)
             in_flight = {asyncio.create_task(send(batch)) for batch in ready}
@@ -406,19 +428,20 @@ async def _put_leased(client: Client, put: _PutBatch, ttl_ms: int, batch: list[_
 
 
 async def _grant(client: Client, ttl_ms: int) -> int:
+    """Grant a lease of this length, or the longest that the store allows, and return its id."""
     if ttl_ms > TTL_MAX_MS:
-        with suppress(EtcdError):  # Only etcd's leases last so long, and a program's own store may have none.
+        with suppress(EtcdError):  # Only etcd's API grants so long a lease, and a program's own store may lack it.
             command = ForStore(encode(LeaseGrantRequest(TTL=ttl_ms // 1000)))
             return int(etcd_result(await client.propose(command)).ID)
     return await client.kv.grant(min(ttl_ms, TTL_MAX_MS) / 1000)
 
 
 async def _choose_put(client: Client, survey: BackupSummary) -> _PutBatch:
-    """`_put`, or `_commit` if deadlines have to be set or ended."""
+    """Return `_put`, or `_commit` if the backup or the store has any key with a deadline."""
     if not survey.has_deadlines:
         try:
             has_deadlines = (await _deadlines(client)).count > 0
-        except (EtcdError, BadRequest, Refused, RequestFailed):  # a program's own store
+        except (EtcdError, BadRequest, Refused, RequestFailed):  # A program's own store may not know this query.
             has_deadlines = False
         if not has_deadlines:
             return partial(_put, client)
@@ -430,6 +453,7 @@ async def _choose_put(client: Client, survey: BackupSummary) -> _PutBatch:
         raise BackupError(
             "the store does not report its time, which is needed to restore keys that expire; nothing was restored"
         )
+    # From here on, the cluster's time is that reading plus what has passed on this machine.
     return partial(_commit, client, lambda: wall_ms + round((boot_time() - asked_at) * 1000))
 
 
@@ -443,24 +467,28 @@ async def _commit(client: Client, wall_ms: Callable[[], int], batch: list[_Resto
     while isinstance(answer := await _try_commit(client, wall_ms, batch, force=force), CommitConflict):
         if not answer.is_blocked:
             raise _written_meanwhile(batch)
-        await asyncio.sleep(_DELETE_POLL_S)  # Only a large delete blocks a commit that has no ticket.
+        # Other clients' reservations do not hold up this kind of commit, so a large delete is in the way.
+        await asyncio.sleep(_DELETE_POLL_S)
 
 
 async def _try_commit(client: Client, wall_ms: Callable[[], int], batch: list[_RestoredRow], *, force: bool) -> object:
+    """Send a batch as one commit, and return `Changed` or `CommitConflict`. wall_ms: reads the cluster's clock."""
     commit = TimedCommit()
     if not force:
         # This commit loses if any of the keys exists. A commit names the revision at which its caller has read, so we
         # ask for the present one.
         commit = TimedCommit((await _deadlines(client)).header.revision, absent=[row.key for row in batch])
     for key, value, deadline in batch:
-        # A backup may give a claim's deadline as the time that it has left.
-        is_time_left = deadline <= TIME_LEFT_MAX_MS and is_claim(key_bytes(key))  # Any other deadline is a time of day.
+        # A backup may give a claim's deadline as the time that it has left, which is at most a year. Any other deadline
+        # is a time since 1970.
+        is_time_left = deadline <= TIME_LEFT_MAX_MS and is_claim(key_bytes(key))
         left_ms = deadline if is_time_left else deadline - wall_ms()
-        # A delayed or claimed job does not expire, but joins its queue when its time is over.
+        # A key whose time is over is deleted. But a delayed or claimed job joins its queue then, so we give it 1 ms.
         if deadline and left_ms <= 0 and not is_waiting_item(key_bytes(key)):
             commit.writes[key] = None
         else:
             commit.writes[key] = value
+            # An expiry of 0 removes the deadline that the key may have in the store.
             commit.expiries[key] = min(max(left_ms, 1), EXPIRY_MAX_MS) if deadline else 0
     return decoded(await client.propose(ForStore(encode(commit))), Changed | CommitConflict)
 

@@ -6,6 +6,10 @@ There are four ways:
 - state.py restores the snapshot of a program's own state machine;
 - keys.py restores all keys of the store at once, which is the usual case;
 - batches.py restores them by ordinary writes, if the cluster or the key file does not allow that.
+
+Before a restore that may overwrite data, we have the cluster *ship* its latest writes, which means to upload them to
+its backup *target*, a folder or a bucket. Otherwise a restore from that target would lack them. The *ownership lease*
+is the file at a target that names the cluster which backs up to it, and we call that cluster the *owner*.
 """
 
 from __future__ import annotations
@@ -108,12 +112,13 @@ def restore(
         raise click.UsageError("--instance needs --replace, because it also deletes the instance's later rows")
     if accept and not instance:
         raise click.UsageError("--accept needs --instance")
-    # The restore may overwrite writes that have not reached the target yet. `saved` says whether they now have.
+    # `saved` is the cluster's answer, which says whether its latest writes have reached the target.
     saved = _ship_to(location, remote) if force or replace else None
     # `file` is the backup's name, and `wanted` is its content.
     with backup_at(location, at, backup_key, saved, takes_plain=restore_plain) as (file, wanted):
-        # --replace refuses another cluster's backup, unless this cluster owns the target (see `check_cluster`). That
-        # exception holds only for going back in time with --at, or for one instance from a folder or a bucket.
+        # Without --force, --replace refuses another cluster's backup. But a cluster that has taken over a lost one's
+        # target may go back to its predecessor's backups, so `check_cluster` also accepts the target's owner. We allow
+        # that only with --at, or for one instance from a folder or a bucket.
         owner = ""
         if replace and not force and (at is not None or (instance and target_at(location))):
             owner = _owner_of(location)
@@ -125,15 +130,17 @@ def restore(
                 keys = restore_instance(remote, backup, accepted=accept, force=force, owner=owner)
                 _report_instance(remote, file, backup, keys)
                 return
+            # Servers number the backups that they make, so a number in the file's name shows who has made it.
             _say_if_final(checked.head, is_of_series=number_of(os.path.basename(file)) > 0)
-            # Such a backup holds the snapshot of a program's state machine, and not keys.
+            # A backup that names an app holds the snapshot of a program's state machine, and not keys.
             if checked.head.app:
                 checked.check()
                 restore_state(remote, wanted, checked, force=force, replace=replace, owner=owner)
                 remote.show(report_of(file, checked), lambda done: f"restored {summary(done)}", err=file == STDIO)
                 return
-            # This reads and checks the whole file. Another cluster's backup may lack that cluster's last writes, even
-            # if it is final, because its servers can have started again. The counters of `Table.add` then jump ahead.
+            # Making the survey reads and checks the whole file. Another cluster's backup may lack that cluster's last
+            # writes, even if it is final, because its servers can have started again. With `lacks_writes`, the counters
+            # of `Table.add` jump ahead, so that the keys of those lost rows are not given out a second time.
             survey = BackupSummary(checked, lacks_writes=not _is_own(checked.head, remote))
             deleted = restore_keys(remote, wanted, survey, force=force, replace=replace, owner=owner)
             if deleted is None:  # The atomic restore is not possible, and has done nothing.
@@ -163,15 +170,15 @@ def _report_instance(remote: Remote, file: str, backup: InstanceBackup, keys: in
 def _ship_to(location: str | Bucket, remote: Remote) -> ShipAnswer | None:
     """Have the cluster ship its latest writes before its target is read.  None if it does not ship there."""
     target = target_at(location)
-    # The ownership lease is the file at a target that names the cluster which backs up to it.
     lease = lease_at(target) if target else None
     if lease is None:
         return None
     with closing(ClusterConnection(remote)) as cluster:
+        # With a patience of 0, `ask` tries each server only once.
         if cluster.ask(lambda client: client.call("status"), 0)["cluster_id"] != lease.cluster_id:
             return None
         cluster.find_others()
-        # If there is no leader, this raises that error, which `ship` would blame on the target.
+        # This raises if there is no leader. Without it, `ship` would report that as a failure of the target.
         cluster.ask(current_status, 0)
         return cluster.ship()
 
@@ -189,9 +196,10 @@ def _owner_of(location: str | Bucket) -> str:
 
 
 def _say_if_final(head: Head, *, is_of_series: bool) -> None:
-    """Say whether a backup is final. is_of_series: servers have made it.
+    """Say whether a backup is final, which means that its cluster had stopped accepting writes.
 
-    Only servers make final backups, so we do not point out that one of the command `backup` is not.
+    is_of_series: whether servers have made the backup. The command `backup` never makes a final one, so for its files
+    we say nothing.
     """
     if head.final:
         say("the backup is final: its cluster had stopped accepting writes when it was made", err=True)

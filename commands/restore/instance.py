@@ -1,8 +1,18 @@
 """`restore --instance`: check one instance of a backup against today's class, upload it, and have it put in place.
 
-The instance keeps serving while its old rows are uploaded in parts beside it. Then its writes are *held* for a moment,
-so that the backups get its very last state, which is what an undo needs. One command finally has the servers replace
-its rows (storage/kv/tables/restores.py). Until that command, a failure changes nothing.
+The backup's rows may be older than several releases of the class, so `_checked_rows` first makes sure that today's
+class can read them (old_rows.py). They are then packed into *parts* (instance_parts.py), and `_InstanceUpload` sends
+these steps, each as a command of the store:
+
+1. "begin" and "part" store the old rows beside the instance, which keeps serving.
+2. "hold" stops the instance's writes for at most HOLD_MS. Meanwhile we have the cluster *ship*, that is, upload its
+   latest writes to its backup target. An undo needs that very last state.
+3. "commit" has the servers replace the instance's rows, which they finish even if we die. Before this step, a failure
+   changes nothing, and we send "abort".
+
+In this file, `then` is how something was in the backup, and `now` is how it is in the cluster. A class records a
+version of its fields and indexes for each of its releases. The keys that hold those lists are its *shapes*, and a
+`Registry` is their decoded form.
 """
 
 from __future__ import annotations
@@ -62,10 +72,15 @@ _UNCHANGED: Final = "nothing was restored"
 def restore_instance(
     remote: Remote, backup: InstanceBackup, *, accepted: Collection[str], force: bool, owner: str
 ) -> int:
-    """Replace an instance by what a backup has of it. Returns how many keys that is."""
+    """Replace an instance by what a backup has of it. Returns how many keys that is.
+
+    accepted: the ids of --accept. owner: the cluster that backs up to the backup's target, or "". Without `force`, a
+    store with keys must be of that cluster or of the backup's.
+    """
     prefix = backup.prefix
     with closing(ClusterConnection(remote)) as cluster, scratch_file() as scratch:
-        cluster.ask(lambda client: client.call("status"), 0)  # A wrong address fails here at once.
+        # With a patience of 0, `ask` tries each server only once, so a wrong address fails here at once.
+        cluster.ask(lambda client: client.call("status"), 0)
         cluster.find_others()
         status = cluster.ask(current_status)
         check_server(status)
@@ -77,6 +92,7 @@ def restore_instance(
         if not force:
             check_cluster(backup.head.cluster_id, status["cluster_id"], status["store_keys"], owner)
         rows = _checked_rows(cluster, backup, accepted, lacks_writes=backup.head.cluster_id != status["cluster_id"])
+        # This runs the generator to its end, so all checks have passed before the first part is sent.
         parts = PackedParts(scratch, prefix, rows)
         details = {"revision": backup.head.revision, "force": force, "replace": True, "instance": name_of(prefix)}
         cluster.server.audit("restore", "begun", **details)
@@ -96,24 +112,27 @@ def _checked_rows(
     lacks_writes: the backup is of another cluster, which may have given out more keys of `Table.add` since.
     """
     prefix = backup.prefix
-    # The instance is read first, so that a key file for another instance is refused for that reason.
+    # We read inside the instance first. A key file for another instance is then refused for this instance's keys, which
+    # is a clearer error than one about the shapes.
     old_indexes, indexes = definitions_in(backup.index_folder), definitions_in(_stored(cluster, prefix + INDEXES))
-    # A registry lists the versions that the class has recorded of itself.
     then, now = _registry_in(prefix, backup.shapes), _registry_in(prefix, _present_shapes(cluster, backup))
-    present = [*indexes.values()]
-    # A class's rules make indexes unique in all its instances. We can do without them if they may not be read, because
-    # the recorded versions name the unique indexes too, though without their defaults.
+    present_indexes = [*indexes.values()]
+    # A class's *rules* make indexes unique in all its instances. We can do without them if the key file may not read
+    # them, because the recorded versions name the unique indexes too, though without their fields' defaults.
     with suppress(Refused):
-        present += definitions_in(_stored(cluster, rule_key(prefix + INDEXES)), are_rules=True).values()
+        present_indexes += definitions_in(_stored(cluster, rule_key(prefix + INDEXES)), are_rules=True).values()
     releases = latest_releases(now)
-    misread, duplicates = OldRowCheck(then, now, accepted), DuplicateCheck(old_indexes.values(), present, releases)
+    misread = OldRowCheck(then, now, accepted)
+    duplicates = DuplicateCheck(old_indexes.values(), present_indexes, releases)
 
-    # Of the internal keys, the indexes, the blocks of `Table.add` and the reservations are left out, except these.
+    # Three kinds of Quorate's own keys do not go back in time: the folder of the indexes, the blocks of keys that
+    # processes have reserved for `Table.add`, and the reservations of calls. `kept` has the exceptions to that.
     kept = {*shape_keys(prefix), *_returning_indexes(old_indexes, indexes.values(), releases)}
     for row in backup.rows():
         # Only the application's data has a path. The other branches are for Quorate's own keys in the instance.
         if path := key_path_of(row.key):
-            # An expired row is restored too, but no class will read it. A job with a `state` does not expire.
+            # An expired row is restored too, but no class will read it, so we do not check it. A job with a `state`,
+            # such as "delayed", does not expire at its deadline, but joins its queue.
             has_expired = not path.state and 0 < row.deadline <= backup.head.made_at * 1000
             if not has_expired:
                 misread.add(row.key, path, row.value)
@@ -136,7 +155,11 @@ def _checked_rows(
 def _returning_indexes(
     then: dict[str, StoredDefinition], now: Iterable[StoredDefinition], releases: list[SchemaVersion]
 ) -> Iterator[str]:
-    """The keys of the definitions and unique flags that the instance has lost, and that the class still declares."""
+    """Yield the keys with which to bring back the indexes that the instance has lost since the backup.
+
+    An index has a key for its definition, and a flag if it is unique. Each of the two returns only if the class still
+    declares that, or if the class has recorded no release, so that we cannot tell.
+    """
     present = {(index.table, parts_of(index.definition)) for index in now}
     for key, (table, definition, _) in then.items():
         parts = parts_of(definition)
@@ -147,6 +170,8 @@ def _returning_indexes(
 
 
 def _registry_in(prefix: str, shapes: dict[str, bytes]) -> Registry:
+    """Decode the values of the shape keys into one registry."""
+    # `shape_keys` has the preferred key first, but a registry takes its last entries for the latest. So we reverse it.
     try:
         return Registry.decode(*map(shapes.get, reversed(shape_keys(prefix))))
     except msgspec.DecodeError:
@@ -174,6 +199,7 @@ def _present_shapes(cluster: ClusterConnection, backup: InstanceBackup) -> dict[
 
 
 def _stored(cluster: ClusterConnection, prefix: str) -> dict[str, bytes]:
+    """Read all keys with a prefix from the cluster."""
     found, start = dict[str, bytes](), ""
     while True:
         page = result_of(_read(cluster, list_keys(prefix, start=start)), Page)
@@ -210,6 +236,7 @@ class _InstanceUpload:
                     f"the store has no room for a second copy of {shown_name(self._prefix)}, which has "
                     f"{amount(self._parts.size)}: raise --quota or the servers' memory limit; {_UNCHANGED}"
                 ) from None
+            # The commit was not sent, so even after an unknown outcome we can say that nothing has changed.
             if isinstance(error, OutcomeUnknown):
                 raise NoLeader(f"the cluster has stopped answering, and {_UNCHANGED}. Run the command again") from None
             raise
@@ -224,6 +251,7 @@ class _InstanceUpload:
                 "the cluster did not confirm the restore, so the instance is either unchanged or will be restored "
                 "completely. Run the command again"
             ) from error
+        # Finally, have the restored state shipped too, or warn that it has not reached the target.
         if before is not None:
             self._cluster.wait_until_saved(self._cluster.ship_again(before))
 
@@ -241,8 +269,8 @@ class _InstanceUpload:
     def _hold(self) -> tuple[ShipAnswer | None, bool]:
         """Stop the instance's writes and have them shipped, so that the time for an undo misses none of them.
 
-        Returns what was shipped, and whether the instance has any data. The first is None if the cluster ships nothing,
-        and has a `why_not` if shipping has failed. The restore goes on in both cases.
+        Returns the cluster's answer about shipping, and whether the instance has any data. The answer is None if the
+        cluster ships nothing, and has a `why_not` if shipping has failed. The restore goes on in both cases.
         """
         before = self._cluster.ship() if self._ships else None  # Calls go on during this first, longer wait.
         for _ in range(_HOLDS_MAX):
@@ -260,9 +288,11 @@ class _InstanceUpload:
     def _has_data(self) -> bool:
         """Whether the instance has any field or job. Counters are ignored, because a deleted instance keeps them."""
         prefix = self._prefix
-        # The fields sort after the counters, on both sides of the internal keys that begin with "~".
+        # The instance's keys sort like this: the counters, fields with ASCII names, Quorate's own keys that begin with
+        # "~", and fields with other names. Of Quorate's own keys, only the delayed, claimed and failed jobs count.
         fields = [(prefix_end(prefix + KEY_COUNTERS), prefix + "~"), (prefix_end(prefix + "~"), prefix_end(prefix))]
         spans = [*fields, (prefix + QUEUES, prefix_end(prefix + QUEUES))]
+        # This fetches no keys and no pages, and only counts the keys in each range.
         answer = decode_result(_read(self._cluster, encode(Fetch([], [], spans))))
         # If the store refuses to count, we assume that there is data, so that we never advise deleting it.
         return not isinstance(answer, Fetched) or any(answer.counts)
@@ -279,7 +309,7 @@ class _InstanceUpload:
             self._cluster.say_undo(before.target, before.at, self._cluster.server.key_file, *options)
 
     def _repeat(self, step: str, why_waiting: str, **fields: Any) -> float:
-        """Send a step until it is done. Returns when it was last sent."""
+        """Send a step until it is done, and return when it was last sent. A hold cannot have begun before that time."""
         say_at = time.monotonic() + _SILENT_S
         while True:
             sent_at = time.monotonic()

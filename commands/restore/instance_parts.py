@@ -1,7 +1,9 @@
 """Picks one instance out of a backup, and packs it into the parts of a restore (storage/kv/tables/restores.py).
 
 The first parts have the instance's rows in order. Each of them also says where the next one begins, so that it stands
-for a whole range of keys. The last parts have the *waiting items*, which are the delayed and claimed jobs.
+for a whole range of keys, and the store deletes the keys of that range which the part lacks. The last parts have the
+*waiting items*, which are the delayed and claimed jobs. They come last because the store moves such a job to its queue
+as soon as it is due, and a later part's range would delete it there.
 """
 
 from __future__ import annotations
@@ -25,15 +27,20 @@ _PART_ITEMS: Final = 128
 
 
 class InstanceBackup:
-    """One instance in a backup. Making it reads and checks the whole file, and copies nothing yet."""
+    """One instance in a backup. Making it reads and checks the whole file, and copies nothing yet.
+
+    name: the backup's name for messages. prefix: what all keys of the instance begin with.
+    """
 
     def __init__(self, file: BinaryIO, name: str, prefix: str) -> None:
         self._file, self._name, self.prefix = file, name, prefix
         self.shapes: dict[str, bytes] = {}
+        """The keys in which the class has recorded the versions of its fields. They may lie outside the instance."""
         self.index_folder: dict[str, bytes] = {}
         """The instance's keys that define its indexes, and those that mark an index as unique."""
         reader, seen = self._reader(), SeenInstances([prefix])
         self.head = reader.head
+        # Only the backup of a program's own state machine names an app.
         if self.head.app:
             raise BackupError(f"{name} contains the state of {self.head.app}, which has no instances")
         wanted_shapes, indexes, marker = shape_keys(prefix), prefix + INDEXES, prefix + BEING_RESTORED
@@ -42,7 +49,8 @@ class InstanceBackup:
                 if key in wanted_shapes:
                     self.shapes[key] = value
                 seen.note(key)
-                # The instance was being restored when the backup was made, so it has a mix of old and new rows.
+                # This key shows that the instance was being restored when the backup was made, so the backup has a mix
+                # of old and new rows.
                 if key == marker:
                     raise amid_restore(prefix, "the backup")
                 if key.startswith(indexes):
@@ -64,7 +72,8 @@ class InstanceBackup:
                     for key, value in pairs
                     if key.startswith(self.prefix) and key not in reader.ttls_ms
                 ]
-                # The keys are sorted, so nothing of the instance follows a page that is already past it.
+                # The keys are sorted, so we can stop at the first page that lies beyond the instance. A page without
+                # `rows` may still be inside it, if all of its keys have leases.
                 if count and pairs and not rows and not pairs[-1][0].startswith(self.prefix):
                     return
                 yield from rows
@@ -79,6 +88,7 @@ class PackedParts:
         self._file, self._prefix_length = file, len(key_bytes(prefix))
         self._lengths: list[int] = []
         self.keys = self.size = 0
+        """How many keys the parts have, and the bytes of those keys and their values before compression."""
         waiting: list[ExportRow] = []
         batches = _batches(_without_waiting(rows, waiting), PART_ROWS_MAX)
         # Each part names the key at which the next one begins, so a batch is written when the next one is known.
@@ -87,7 +97,8 @@ class PackedParts:
             self._write(batch, key_bytes(following[0].key)[self._prefix_length :])
             batch = following
         self._write(batch, b"")
-        # Items that are overdue join their queues in this order. A claim comes last, as it gives way to a newer job.
+        # Items that are overdue join their queues in this order. Claims come last, because an expired claim gives way
+        # to a newer job with the same key, which must be there by then.
         waiting.sort(key=lambda row: (is_claim(key_bytes(row.key)), row.deadline))
         for batch in _batches(waiting, _PART_ITEMS):
             self._write(batch, None)
@@ -105,7 +116,10 @@ class PackedParts:
         return sum(self._lengths)
 
     def _write(self, batch: list[ExportRow], end: bytes | None) -> None:
-        """Write one part. end: where its range ends, with b"" for the instance's end. None is for waiting items."""
+        """Write one part, with the instance's prefix cut off its keys.
+
+        end: the key at which the next part begins. It is b"" for the last part of rows, and None for waiting items.
+        """
         rows = [(key_bytes(key)[self._prefix_length :], value, deadline) for key, value, deadline in batch]
         data = encode_instance_part(InstancePart(rows, end))
         self._file.write(data)
@@ -117,6 +131,7 @@ class PackedParts:
 def _without_waiting(rows: Iterable[ExportRow], waiting: list[ExportRow]) -> Iterator[ExportRow]:
     """Yield the rows, except the items that wait for a deadline. Those are added to `waiting`."""
     for row in rows:
+        # The first test is only a shortcut, so that ordinary rows need no regular expression.
         if "/~" in row.key and is_waiting_item(key_bytes(row.key)):
             waiting.append(row)
         else:
@@ -124,7 +139,7 @@ def _without_waiting(rows: Iterable[ExportRow], waiting: list[ExportRow]) -> Ite
 
 
 def _batches(rows: Iterable[ExportRow], most: int) -> Iterator[list[ExportRow]]:
-    """A large row is a batch by itself."""
+    """Yield batches of at most `most` rows and _PART_BYTES. A larger row is a batch by itself."""
     batch: list[ExportRow] = []
     size = 0
     for row in rows:

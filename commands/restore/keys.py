@@ -1,8 +1,12 @@
-"""`restore` for the key-value store, all at once.  storage/backup/upload.py says what becomes of each key.
+"""`restore` for the key-value store, all at once.
 
 `restore_keys` checks that the store may be overwritten, and uploads the backup in parts, which the servers collect in a
 draft. Then one entry of the log commits the draft, so the store has all of the backup or none of it. Where that is not
 possible, the command falls back to ordinary writes (batches.py).
+
+Keys keep their revisions and leases, except that locks get new revisions (storage/backup/upload.py). The store then
+begins a new *epoch*, which means that it goes on far above every revision that the backup's cluster can have used. A
+*large delete* is one that the servers carry out in many steps, and the commit has to wait for its end.
 """
 
 from __future__ import annotations
@@ -56,15 +60,17 @@ def restore_keys(
     """Restore a backup atomically, and return how many keys were deleted.
 
     Returns None, with nothing done, if the cluster or the key file needs batches. survey: what a first pass has learned
-    about the backup. owner: as in `check_cluster`.
+    about the backup. owner: the id of the cluster that backs up to the backup's target, or "".
 
-    With neither `force` nor `replace`, the store must be empty or hold only locks. `force` alone overwrites the keys
-    that the backup has, and keeps the others. `replace` also deletes those others, unless they have a lease. It refuses
-    the backup of another cluster, and together with it, `force` only lifts that refusal.
+    - With neither option, the mode is "add", and the store must be empty or hold only locks.
+    - With `force` alone, it is "overwrite", which keeps the keys that the backup lacks.
+    - With `replace`, it is "replace", which deletes those keys unless they have a lease. Another cluster's backup is
+      refused, unless `force` is given too.
     """
     with closing(ClusterConnection(remote)) as cluster:
+        # With a patience of 0, `ask` tries each server only once.
         status = cluster.ask(lambda client: client.call("status"), 0)
-        if status.get("app") != STORE:
+        if status.get("app") != STORE:  # The cluster runs a program's own class, such as a subclass of the store.
             return None
         cluster.find_others()
         # We ask again, of a server that has caught up, because we rely on its level and its number of keys.
@@ -99,13 +105,14 @@ def restore_keys(
             mode = "replace"
         elif force:
             mode = "overwrite"
-        # The store goes on above every revision that the backup's cluster can have used.
         now_us, first_revision = new_epoch(survey.head, alive.header.revision)
-        # Most keys keep their revisions, but a lock gets a new one, so that its old token passes no guard.
-        # `survey.places` numbers such keys in their old order, and we set one revision aside for each.
+        # A lock gets a new revision, so that a write which is guarded by its old token fails. `survey.places` numbers
+        # the keys that get new revisions, and we set one revision aside for each.
         last_revision = first_revision + len(survey.places)
         plan = StorePlan(mode=mode, wall_us=now_us, first_revision=first_revision, last_revision=last_revision)
         parts_min = _parts_needed(mode, survey.parts, store_keys)
+        # If a lease of the backup is still alive, its owner has since released the locks that the store lacks. So the
+        # upload leaves out the locks of these leases.
         leases = {lease.ID for lease in alive.leases}
         file.seek(0)
         backup = BackupReader(file, "the backup")
@@ -119,7 +126,7 @@ def restore_keys(
                 _wait_for_deletes(cluster, begin)
                 return int(cluster.commit(begin, replace=replace))
         except Refused as error:
-            # A leader gives up a restore that memory has no room for.
+            # The store may be full already, or the leader may give up a restore that the memory has no room for.
             if STORE_FULL in str(error) or RESTORE_GIVEN_UP in str(error):
                 advice = "raise --quota or the servers' memory limit"
                 raise StoreFull(f"the store has no room for the backup: {advice}; nothing was restored") from None
@@ -153,11 +160,12 @@ def _wait_for_deletes(cluster: ClusterConnection, begin: BeginUpload) -> None:
     deadline = time.monotonic() + _DELETES_WAIT_S
     while _is_deleting(cluster) and time.monotonic() < deadline:
         time.sleep(_DELETES_POLL_S)
-        cluster.keep_upload(begin)
+        cluster.keep_upload(begin)  # The servers would drop an upload that gets no step for long.
 
 
 def _is_deleting(cluster: ClusterConnection) -> bool:
     """Whether a large delete is under way. The store then refuses to count its keys."""
+    # This fetches no keys and no pages, and only counts the range of all keys.
     count_all = encode(Fetch([], [], [("", key_text(b"\xff\xff"))]))
     answer = decode_result(cluster.ask(lambda client: client.read(count_all)))
     return isinstance(answer, Failed) and (answer.code, answer.revision) == ("compacted", BEING_DELETED)
@@ -185,8 +193,8 @@ def check_cluster(of_backup: str, of_store: str, keys: int, owner: str) -> None:
     """Raise BackupError if --replace would delete the keys of another cluster than the backup's.
 
     of_backup, of_store: the ids of the two clusters. keys: how many the store has.
-    owner: the id of the cluster that now backs up to the backup's target, or "". After disaster recovery, that is a new
-    cluster, which may go back to the backups of its predecessor.
+    owner: the id of the cluster that now backs up to the backup's target, or "". After the loss of a cluster, its
+    successor takes over the target, and may go back to the backups there although they have the old id.
     """
     if keys and of_store not in (of_backup, owner):
         raise BackupError(

@@ -9,9 +9,19 @@ which the class records a `SchemaVersion` for each of its releases.
   row that it would harm. It is reported only if the backup has such a row.
 - `DuplicateCheck` finds the rows that share a value in an index that has become unique since the backup.
 
+A version's `shape` is the stored names and types of its fields, and its `facts` are their defaults and the members of
+their enums. A default that differs each time, such as the present time, is recorded as COMPUTED. A *record* is a
+structured value, such as the dataclass of a table's rows.
+
 A `Place` is a field of the class or of a record, as one version sees it. `paired_places` yields each field as it was
-`before` and `after`. Its `type` is None in a version that lacks it, and its `record` is empty for a field of the class
-itself. A version's `facts` are its defaults and the members of its enums.
+`before` and `after`. A place has these attributes:
+
+- `path`, such as "users.age", names it in messages, and `name` is its key in the `facts`.
+- `type` is None in a version that lacks the field.
+- `record` names the record that has it, and `table` the field of the class that has that record. Both are empty for a
+  field of the class itself.
+
+`ShapePredicates(shape, path)` offers tests of a stored row, such as whether it `lacks_field` or `has_content` there.
 """
 
 from __future__ import annotations
@@ -35,6 +45,7 @@ from storage.kv.messages.layout import INDEXES, UNIQUE_FLAG, KeyPath
 
 class _Risk(NamedTuple):
     finding: SchemaFinding
+    """What has changed, with the id that --accept takes."""
     is_shown_by: RowPredicate | None
     """Tests whether a stored value is harmed, given its key in the table and its bytes.
 
@@ -50,8 +61,8 @@ def _risk(path: str, change: str, test: RowPredicate | None, harm: Harm = Harm.M
 def latest_releases(registry: Registry) -> list[SchemaVersion]:
     """The release that has served last, for each program that uses the class's name.
 
-    A script, whose class is defined in `__main__`, may describe only a part of the data. So scripts count only if there
-    is nothing else.
+    Several programs may declare a class with the same `name=`. A script, whose class is defined in `__main__`, may
+    describe only a part of the data. So scripts count only if there is nothing else.
     """
     # `in_turns` is in the order in which the releases last began to serve, so each program's last entry wins.
     latest = [*{entry.program: entry for entry in registry.in_turns}.values()]
@@ -72,6 +83,7 @@ class OldRowCheck:
         if not then.entries:
             return  # The backup does not say which class has written it.
         for today in latest_releases(now):
+            # `old` is the last release that had served when the backup was made, of the same program if there is one.
             old = then.last_release(today)
             # These are the program's releases that the backup does not know, so they first served after it was made.
             since = [entry for entry in now.releases_of(today) if not any(map(partial(_is_same, entry), then.entries))]
@@ -87,14 +99,14 @@ class OldRowCheck:
         """
         if path.field not in self._waiting or path.state in ("failed", "errors"):
             return
-        left = []
+        undecided = []
         for risk in self._waiting[path.field]:
             if risk.is_shown_by and risk.is_shown_by(path.row if path.is_row else None, value):
                 self._found.setdefault(risk.finding, f"see {key!r}")
             # A risk with a test goes on waiting. One without a test is dropped, because the field has a value.
             elif risk.is_shown_by:
-                left.append(risk)
-        self._waiting[path.field] = left
+                undecided.append(risk)
+        self._waiting[path.field] = undecided
 
     def findings(self) -> list[str]:
         """A line for each harm, after the last row."""
@@ -118,7 +130,9 @@ def _risks(old: SchemaVersion, since: list[SchemaVersion], today: SchemaVersion)
     yield from _of_types(old, today)
     yield from _of_validators(old, today)
     yield from _of_moved_values(old, since, today)
-    # A field may have come with one default, been filled in by `change_rows`, and then have got another.
+    # We compare the defaults with those of every release since the backup. A field may have been added after the backup
+    # with the default 0, which `change_rows` then wrote into all rows, so that a later release could safely change the
+    # default to 1. The backup's rows lack the field, and would now read as 1.
     for version in old, *since:
         for before, after in paired_places(version.shape, today.shape):
             if before.type and after.type:
@@ -139,29 +153,35 @@ def _of_types(old: SchemaVersion, today: SchemaVersion) -> Iterator[_Risk]:
         if finding.harm is Harm.ROLLBACK or (finding.is_removal and finding.harm is Harm.HIDES):
             continue
         field = finding.path.partition(".")[0]
-        # A silent change reads a value as something else without any error, so each row with a value there counts.
+        # A silent change reads a value as something else without any error, so each row with a value there counts. A
+        # change that hides data affects any row. For the other changes, we try to read each row with today's shape.
         if finding.is_silent:
             yield _Risk(finding, ShapePredicates(today.shape, finding.path).has_content)
         elif finding.harm is Harm.HIDES:
             yield _Risk(finding, any_row)
         else:
-            # `leeway` has the class's notes on where it accepts more than its shape says.
+            # `leeway` has the class's notes on where it accepts more than its shape says. None means that it has
+            # recorded no such notes, so that it may convert anything.
             coercions = None if today.leeway is None else {*today.leeway}
             yield _Risk(finding, partial(_misfits, FieldCheck([today.shape], field, coercions)))
 
 
 def _misfits(check: FieldCheck, key: str | None, value: bytes) -> bool:
-    """A value that the class may convert counts too, because nothing says what it would become."""
+    """Whether a value does not fit today's shape.
+
+    A value that the class may convert counts too, because nothing says what it would become.
+    """
     return check.misfit(key or "", value) is not None
 
 
 def _of_validators(old: SchemaVersion, today: SchemaVersion) -> Iterator[_Risk]:
     """Yield a risk for each field whose validators have changed, because we cannot run them on the old rows.
 
-    A restored row that they refuse or convert would also get the next release refused, for all instances.
+    If they refused or converted a restored row, the check at the next deploy would find that row, and refuse that
+    release for all instances.
     """
-    # Only entries with `reads`, which 0.11.0 did not write, record validators. And we can compare those only within one
-    # Python class, which `by` names.
+    # A version has recorded its validators only if it has `reads`, which Quorate 0.11.0 did not write. And we can
+    # compare them only within one Python class, whose name is `by`. `code` is a fingerprint of a field's validators.
     if not (old.reads and today.reads and old.by == today.by):
         return
     for field, code in today.validators.items():
@@ -180,6 +200,7 @@ def _of_moved_values(old: SchemaVersion, since: list[SchemaVersion], today: Sche
         if not before.type:
             continue
         has_values = ShapePredicates(old.shape, before.path).has_content if before.record else any_row
+        # The field exists in the backup and today. If a release in between lacked it, it is another field now.
         if after.type:
             if not all(declares(entry.shape, after.path) for entry in since):
                 yield _risk(after.path, "the field was removed, and its name has been used again", has_values)
@@ -190,7 +211,8 @@ def _of_moved_values(old: SchemaVersion, since: list[SchemaVersion], today: Sche
             change = f"the field is gone, and its values may have moved to {', '.join(added)}"
             yield _risk(before.path, change, has_values, Harm.HIDES)
         elif before.record:
-            # The backup may be from the middle of a migration, when only some rows had the new field.
+            # The table has no new field. But the backup may be from the middle of a migration, when the field that gets
+            # the values was already declared, and only some rows had it.
             others = [new.path for earlier, new in places if earlier.type and new.type and new.record == after.record]
             lacks = [ShapePredicates(today.shape, path).lacks_field for path in others]
             change = "the field is gone, and its values may have moved to a field that the old row lacks"
@@ -212,6 +234,7 @@ def _of_default(version: SchemaVersion, before: Place, today: SchemaVersion, aft
         # Today's default is not recorded as a value. It counts as changed if a factory has replaced the value.
         has_changed_default = after.name in today.facts.factories and before.name not in version.facts.factories
     if has_changed_default:
+        # A field of the class itself is a key of its own, so it gets the default if the backup lacks that key.
         test = ShapePredicates(today.shape, after.path).lacks_field if after.record else None
         yield _risk(after.path, "its default has changed, and old data would get the new one", test)
 
@@ -223,8 +246,8 @@ def _of_meaning(old: SchemaVersion, before: Place, today: SchemaVersion, after: 
     """
     old_members, members = dict(old.facts.members.get(before.name, ())), dict(today.facts.members.get(after.name, ()))
     names = {value: name for name, value in members.items()}
-    # This maps a stored value to its old name and to the name as which it would be read today. A member that was only
-    # renamed is not among them.
+    # This maps a stored value to its old name and to the name as which it would be read today. If LOW = 1, HIGH = 2 has
+    # become HIGH = 1, LOW = 2, then 1 maps to ("LOW", "HIGH"). A mere rename, from LOW = 1 to SMALL = 1, is left out.
     moved = {}
     for name, value in old_members.items():
         read_as = names.get(value, name)
@@ -235,6 +258,7 @@ def _of_meaning(old: SchemaVersion, before: Place, today: SchemaVersion, after: 
     if moved:
         test = partial(ShapePredicates(today.shape, after.path).has_member, moved, {*old_members.values()})
         yield _risk(after.path, "a stored {} would be read as {}".format(*next(iter(moved.values()))), test)
+    # `text_bytes` lists the fields whose bytes are stored as text. Only a version with `reads` has recorded that list.
     has_bytes = old.reads and "bytes" in str(before.type) and "bytes" in str(after.type)
     if has_bytes and (before.name in old.text_bytes) != (after.name in today.text_bytes):
         change = "msgspec stores bytes as base64, and Pydantic as text"
@@ -260,6 +284,7 @@ def definitions_in(stored: Mapping[str, bytes], *, are_rules: bool = False) -> d
     """
     found = {}
     for key, value in stored.items():
+        # A definition's key ends in "/~index/TABLE/DIGEST". A flag has such a key too, but its value is empty.
         table, slash, _ = key.partition(f"/{INDEXES}")[2].partition("/")
         if slash and (definition := definition_in(value)):
             found[key] = StoredDefinition(table, definition, are_rules or key + UNIQUE_FLAG in stored)
@@ -267,7 +292,11 @@ def definitions_in(stored: Mapping[str, bytes], *, are_rules: bool = False) -> d
 
 
 class DuplicateCheck:
-    """Finds two rows that share a value in an index that has become unique since the backup."""
+    """Finds two rows that share a value in an index that has become unique since the backup.
+
+    then, now: the indexes in the backup and in the cluster. An index is identified by its table and its *parts*, which
+    are the indexed fields, each with the way it sorts.
+    """
 
     def __init__(
         self, then: Collection[StoredDefinition], now: Collection[StoredDefinition], releases: list[SchemaVersion]
@@ -292,6 +321,8 @@ class DuplicateCheck:
         """Take one row that has not expired."""
         if not (path.is_row and self._seen.get(path.field)):
             return
+        # `tree` is the decoded row. An index makes *entries* of it: one text of the indexed values, or one for each
+        # item of an indexed list. As in SQL, rows that share an entry with a None are no duplicates.
         tree, indexes = tree_of(value), self._seen[path.field]
         for definition, seen in [*indexes.items()]:
             entries = (entry for entry in definition.entries_of_tree(tree) or () if not has_none(entry))

@@ -1,4 +1,4 @@
-"""The two small processes of `run`.  They run this file alone, and import only from transport/system/.
+"""The two small processes of `run`.  They run this file alone, and import only from transport/system/, to save memory.
 
     front ── supervisor ─┬─ application
                          └─ server
@@ -12,12 +12,24 @@ supervisor says so or ends.
 
 A signal may be sent to the front alone, as by `docker stop`, or to the whole group, as by Ctrl-C.  The application must
 get it once in both cases.  So the supervisor holds back each signal that the front relays, and sees whether it gets the
-same signal itself.  That copy is called the echo, and shows that the application may have the signal already.
+same signal itself.  That copy is called the *echo*, and shows that the application may have the signal already.
 
-A stop has to end within the *grace*, which is the time that the platform allows after SIGTERM. The application stops
-first, and the server gets the rest of the time. A server that dies is restarted while the application runs. The
-application is restarted only if it fails while the cluster is being restored from its backup. The server's
-notifications for systemd travel through the supervisor to the front, which sends them.
+A stop has to end within the *grace*, which is the time that the platform allows after SIGTERM. The supervisor goes
+through these phases:
+
+1. It starts the server, and waits until that answers. If the server ends before that, so does `run`.
+2. It runs the application. A server that dies meanwhile is restarted. The application is restarted only if it fails
+   while the cluster is being restored from its backup.
+3. The stop begins with a signal, with the end of the application, with the death of the front, or when the server
+   leaves its cluster. The application has `application_s` from then on, and is killed afterwards.
+4. The server stops, and is killed when `total_s` has passed since the stop began.
+
+Each phase waits in `_wait`, which handles signals, messages and ended children meanwhile. The server's notifications
+for systemd travel through the supervisor to the front, which sends them.
+
+Three helpers come from transport/system/. `Descendants` finds all processes below this one, even orphans. A
+`GraceNotice` is a file that tells the application's queue consumers when they will be killed. The `spool` writes our
+log from a thread, so that a stuck reader of stderr cannot hold up a stop.
 """
 
 from __future__ import annotations
@@ -62,23 +74,27 @@ _OTHERS: Final = {signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGWINCH
 PASSED: Final = STOPS | _SUSPENDS | _OTHERS
 """The signals that the application gets."""
 HEARD: Final = PASSED | {signal.SIGCHLD, signal.SIGIO}
+"""The signals that both processes wait for. SIGIO tells the front of a message from the supervisor."""
 
 EXIT_SERVER_FAILED: Final = 70
 EXIT_CANNOT_RUN: Final = 126
 EXIT_NOT_FOUND: Final = 127
 
 _LEFT: Final = (0, 74)
-"""The exit codes of a server that has left; 74 if the cluster has ended with it, and has no final backup."""
+"""The exit codes of a server that has stopped on purpose, because we told it to or because it has left its cluster.
+74 means that the cluster has ended with this server, and has no final backup."""
 _CLEAN_ENDS: Final = (0, 128 + signal.SIGTERM, 128 + signal.SIGINT)
-"""uvicorn, like any program without a handler, ends by the signal that has asked it to stop."""
+"""The exit codes of an application that has not failed. uvicorn, like any program without a handler, ends by the signal
+that has asked it to stop."""
 _FINAL_ENDS: Final = (*_CLEAN_ENDS, 128 + signal.SIGHUP, EXIT_CANNOT_RUN, EXIT_NOT_FOUND)
-"""The ends of an application that no restore fixes."""
+"""The exit codes that cannot be due to missing data. After these, the application is never restarted."""
 _PAUSES_S: Final = (0, 1, 2, 4, 8)
 """The pauses before the restarts of a server that fails again and again.  The last one is repeated."""
 _STABLE_S: Final = 10.0
-"""A server that has served for so long is restarted at once again."""
+"""When a server has served for so long, its earlier failures are forgotten, and _PAUSES_S begins again."""
 _LAST_STARTS: Final = 3
-"""How often a server is started during a stop.  The application's memory is free by then."""
+"""How often a failing server is started during a stop. That can succeed although earlier starts have not, because the
+application's memory is free by then."""
 _APPLICATION_PAUSES_S: Final = (2, 4, 8)
 """The pauses of an application that fails while the cluster comes back.  The last one is repeated."""
 _OUTLOOK_EVERY_S: Final = 1.0
@@ -98,7 +114,7 @@ class SupervisorSettings(NamedTuple):
 
     server: the server's command line; empty with QUORATE_CLIENT_ONLY.
     variables: what the application gets beside the environment of `run`.
-    application_s, total_s: how long after the begin of a stop the application is killed, and the server.
+    application_s, total_s: how many seconds after a stop begins the application is killed, and the server is killed.
     lock: the descriptor whose lock tells `hosted` that `run` lives; None without a server.
     has_target: whether the server has a backup target.
     """
@@ -144,14 +160,18 @@ class Channel:
 
 
 def main(command: list[str]) -> int:
-    """Run the unit; returns the exit code.  The signals of HEARD are blocked since before this program."""
+    """Fork the supervisor, and become the front. Both processes return their exit code from here.
+
+    The command `run` has blocked the signals of HEARD before it executed this file, so none of them is lost.
+    """
     settings = SupervisorSettings(*json.loads(os.environ.pop(PLAN)))
     spool.spool_streams()
     spool.STDERR.format_warning = lambda message: _line(settings, "warning", message)
-    # The only other thread is the spool's, and a child uses nothing of it.
+    # Python warns of a fork in a process with threads. Our only other thread is the spool's, which no child uses.
     warnings.filterwarnings("ignore", category=DeprecationWarning, module=__name__)
     if settings.lock is not None:
         os.set_inheritable(settings.lock, False)
+    # If we had inherited an ignored SIGCHLD, the kernel would discard the exit codes of our children.
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     below = Descendants()
     parent, notice = os.getppid(), grace.GraceNotice()
@@ -179,6 +199,7 @@ def _relay(supervisor: int, channel: Channel, below: Descendants) -> int:
     while True:
         code = _reap().get(supervisor)
         for (text,) in channel.receive():
+            # These wait while systemd's socket is full. A repeated text replaces its older copy, to bound the list.
             unsent = [*(older for older in unsent if older != text), text]
         while unsent and _notify_systemd(unsent[0]):
             del unsent[0]
@@ -190,7 +211,8 @@ def _relay(supervisor: int, channel: Channel, below: Descendants) -> int:
         number, sender, is_from_terminal = got
         if number in PASSED:
             channel.send(number, sender, is_from_terminal)
-        # A shell sees only this process, so it has to stop with its job.  A TTIN from `kill` is meant for gunicorn.
+        # A shell sees only this process, so it has to be suspended with its job. But a SIGTTIN or SIGTTOU from `kill`
+        # suspends nothing here, because gunicorn uses those to change its number of workers.
         if number == signal.SIGTSTP or (number in _SUSPENDS and is_from_terminal):
             # The signal is blocked, so raising it only leaves it pending. Unblocking it then suspends this process.
             signal.raise_signal(number)
@@ -206,6 +228,7 @@ def _notify_systemd(text: str) -> bool:
     if address := os.environ.get("NOTIFY_SOCKET"):
         try:
             with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
+                # "@" stands for the zero byte with which the name of an abstract socket begins.
                 sender.sendto(text.encode(), socket.MSG_DONTWAIT, "\0" + address[1:] if address[0] == "@" else address)
         except OSError as error:
             return not isinstance(error, BlockingIOError)
@@ -216,7 +239,11 @@ def _notify_systemd(text: str) -> bool:
 
 
 class _Signal(NamedTuple):
-    """A signal that the front has got.  due: when it is no longer held back."""
+    """A signal that the front has got.
+
+    sender: the sender's process id. It is 0 for the kernel or a process outside the container, and always on macOS.
+    due: when the signal is no longer held back.
+    """
 
     number: int
     sender: int
@@ -227,7 +254,7 @@ class _Signal(NamedTuple):
 class ProcessSupervisor:
     """Starts the server and then the application, and ends them in the opposite order.
 
-    parent: the process that has started `run`.
+    front: the socket to the front. parent: the process that has started `run`, such as a shell or systemd.
     """
 
     def __init__(
@@ -238,7 +265,8 @@ class ProcessSupervisor:
         self._front = front
         self._parent = parent
         self._notice = notice
-        # nohup, and shells for background jobs, have signals ignored, and the application inherits that.
+        # `nohup`, and a shell for its background jobs, start us with some signals ignored. Those begin no stop, and the
+        # application ignores them too.
         self._ignored = {number for number in HEARD if signal.getsignal(number) is signal.SIG_IGN}
         self._wakeup, self._waker = socket.socketpair()
         self._below = Descendants()
@@ -267,11 +295,14 @@ class ProcessSupervisor:
         self._server_code = 0
         """How the last server has ended: its exit code, or -N for signal N."""
         self._serves_since = inf
+        """When the running server began to answer, or `inf` if it has not."""
         self._restart_at = inf
+        """When the server is due to be started again, or `inf` if no restart is planned."""
         self._restarts = 0
         """How often the server was restarted since it last served for _STABLE_S."""
         self._outlook = ""
-        """The server's last answer to OUTLOOK: "returning" during a restore, and "back" just after one."""
+        """The server's last answer to OUTLOOK: "returning" during a restore, "back" just after one, and otherwise "no".
+        It is empty while there is no answer."""
 
     def run(self) -> int:
         """Run both until one ends or a signal says so; returns the exit code."""
@@ -281,7 +312,7 @@ class ProcessSupervisor:
         self._start_server()
         self._wait(lambda: self._serves_since < inf or not self._server or self._stop_at < inf)
         if not self._server:
-            if self._server_code <= 0:  # Otherwise it has said why.
+            if self._server_code <= 0:  # A server that exits with an error has printed the reason itself.
                 self._log("error", f"the server {_ending(self._server_code)} while it was starting")
             _kill(self._below)
             return _exit_code(self._server_code) or EXIT_SERVER_FAILED
@@ -293,7 +324,7 @@ class ProcessSupervisor:
         return self._outcome()
 
     def _run_without_server(self) -> int:
-        """Run the application alone.  A replica's unit of systemd expects the notifications of a server."""
+        """Run the application alone. Its unit of systemd may expect a server's notifications, so we send those."""
         self._application = self._spawn(self._command, self._prepare_application)
         self._front.send("READY=1")
         watchdog_us = os.environ.get("WATCHDOG_USEC", "")
@@ -311,6 +342,7 @@ class ProcessSupervisor:
 
     def _outcome(self) -> int:
         """The application's exit code, or the server's if only that has failed."""
+        # Without a code, the application never ran or could not be killed, and we report the signal as a shell would.
         code = 128 + self._stop_signal if self._app_code is None else self._app_code
         if code in _CLEAN_ENDS and self._server_code:
             return self._server_code if self._server_code > 0 else EXIT_SERVER_FAILED
@@ -347,6 +379,7 @@ class ProcessSupervisor:
     def _handle_events(self, now: float) -> None:
         """Take in the signals, the messages and the ended children, and restart the server if that is due."""
         with suppress(BlockingIOError):
+            # Each byte is the number of a signal that this process has got itself.
             self._echoes.update(dict.fromkeys(self._wakeup.recv(4096, socket.MSG_DONTWAIT), now))
         if self._front.is_open:
             self._hear_front(now)
@@ -369,11 +402,13 @@ class ProcessSupervisor:
             self._start_server()
 
     def _hear_front(self, now: float) -> None:
+        """Hold back the signals that the front has relayed, and stop everything if the front has died."""
         for number, sender, is_from_terminal in self._front.receive():
             self._held_signals.append(_Signal(number, sender, is_from_terminal, now + _ECHO_S))
             self._is_interrupted |= number in STOPS - self._ignored
             if number in STOPS - self._ignored and not is_from_terminal:
-                self._give_notice(now)  # The application may have got this signal already.
+                # The application may have got this signal directly, and needs its deadline before the holding ends.
+                self._give_notice(now)
         if not self._front.is_open:
             self._log("error", "`run` was killed: killing the application, and stopping the server")
             self._begin_stop()
@@ -382,33 +417,36 @@ class ProcessSupervisor:
     def _pass_on(self, got: _Signal) -> None:
         """Give the application a signal, unless it has got it already: a second Ctrl-C often means to quit at once.
 
-        A signal that asks the application to end also begins the stop.
+        SIGTERM, SIGINT and SIGQUIT also begin the stop, unless they come from the keyboard, because an interactive
+        program goes on after Ctrl-C. While no application runs, they always begin it, and so does SIGHUP.
         """
         has_echo = self._echoes.get(got.number, -inf) > got.due - _ECHO_AGE_S
-        if all(
-            held.number != got.number for held in self._held_signals
-        ):  # Signals in quick succession may share an echo.
+        # Signals in quick succession may share one echo, so only the last of them uses it up.
+        if all(held.number != got.number for held in self._held_signals):
             self._echoes.pop(got.number, None)
         if self._application:
-            # A terminal, a shell and systemd signal all of us.  Another sender may have picked processes by name.
+            # An echo shows that the application has the signal too only if the sender signals whole groups, as a
+            # terminal, a shell, systemd and the application itself do. Another sender may have picked our two processes
+            # by their name.
             is_for_all = has_echo and got.sender in (0, self._parent, self._application)
             if got.number == signal.SIGCONT and self._has_suspended:
-                # The sender's SIGCONT may have come before the signal that was held back.
+                # We have suspended the application with a delay, so the sender's own SIGCONT may have come too early.
                 is_for_all = self._has_suspended = False
             with suppress(OSError):
+                # An application that has left our process group misses what is sent to the group.
                 if not is_for_all or os.getpgid(self._application) != os.getpgrp():
                     os.kill(self._application, got.number)
                     self._has_suspended |= got.number in _SUSPENDS
-            # An interactive program goes on after Ctrl-C.
             is_stop = got.number in STOPS and not got.is_from_terminal
         else:
             is_stop = got.number in STOPS or got.number == signal.SIGHUP
         if is_stop and got.number not in self._ignored and self._stop_at == inf:
             self._stop_signal = got.number
-            self._begin_stop(got.due - _ECHO_S)
+            self._begin_stop(got.due - _ECHO_S)  # The grace began when the signal arrived.
             self._log("info", f"got {signal.Signals(got.number).name}: stopping within {self._settings.total_s:g} s")
 
     def _begin_stop(self, at: float = inf) -> None:
+        """Start the grace at the time `at`, or now. Only the first call counts."""
         if self._stop_at == inf:
             self._stop_at = min(at, time.monotonic())
             self._front.send("STOPPING=1\nSTATUS=")
@@ -429,10 +467,10 @@ class ProcessSupervisor:
     # --- the application ---
 
     def _run_application(self) -> None:
-        """Run it until it ends or a stop begins.  If it fails while the cluster comes back, it starts again.
+        """Run the application until it ends or a stop begins. If it fails during a restore, start it again.
 
-        The platform's restart would end the server too, whose wait for the ownership lease and restore would never
-        finish.
+        If `run` exited instead, the platform would restart the server along with the application. The server would then
+        begin its wait for the ownership lease and its restore anew each time, and never finish them.
         """
         for pause_s in chain(_APPLICATION_PAUSES_S, repeat(_APPLICATION_PAUSES_S[-1])):
             # An application that was started after the restore gets no further attempt.
@@ -448,6 +486,7 @@ class ProcessSupervisor:
             )
             until = time.monotonic() + pause_s
             self._end_leftovers(min(pause_s, self._settings.application_s))
+            # Sit out the pause, but end it as soon as the restore is over.
             while self._outlook == "returning" and time.monotonic() < until:
                 self._wait(self._cannot_go_on, min(until, time.monotonic() + _OUTLOOK_EVERY_S))
                 if not self._ask_outlook():
@@ -460,10 +499,11 @@ class ProcessSupervisor:
         return self._settings.has_target and self._app_code not in _FINAL_ENDS
 
     def _cannot_go_on(self) -> bool:
+        """Whether a restart of the application is pointless, because it was asked to end or has no server."""
         return self._is_interrupted or self._stop_at < inf or not self._server
 
     def _ask_outlook(self) -> bool:
-        """Whether the cluster is coming back, or has just come back."""
+        """Ask the server, and return whether the cluster is being restored or has just been restored."""
         self._outlook = ""
         if self._channel and not self._cannot_go_on():
             self._channel.send(OUTLOOK)
@@ -477,12 +517,15 @@ class ProcessSupervisor:
             self._wait(self._is_application_gone, time.monotonic() + seconds, _POLL_S)
 
     def _prepare_application(self) -> None:
+        """Set up the application's process between the fork and the exec."""
         os.environ.update(self._settings.variables | {grace.VARIABLE: self._notice.path})
+        # The application must not report to systemd, because the server does that.
         for name in ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID"):
             os.environ.pop(name, None)
         if "LISTEN_PID" in os.environ:  # The sockets that systemd has opened are the application's.
             os.environ["LISTEN_PID"] = str(os.getpid())
-        # In case both processes of `run` are killed at once.  SIGKILL would leave the application's workers behind.
+        # This ends the application if both processes of `run` are killed at once. We choose SIGTERM, because SIGKILL
+        # would leave the application's workers behind.
         signal_at_parents_end(signal.SIGTERM)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, HEARD)
 
@@ -493,6 +536,7 @@ class ProcessSupervisor:
         if self._wait(lambda: self._app_code is not None, until):
             if self._app_code not in _CLEAN_ENDS and not self._stop_signal and self._settings.server:
                 self._log("warning", f"the application exited with code {self._app_code}: stopping the server")
+            # The application has exited, so these go to what it has left. A suspended process needs SIGCONT to end.
             self._signal_application(signal.SIGTERM)
             self._signal_application(signal.SIGCONT)
         if not self._wait(self._is_application_gone, until, _POLL_S):
@@ -519,7 +563,8 @@ class ProcessSupervisor:
         ours, theirs = socket.socketpair()
 
         def prepare() -> None:
-            # Its signals stay blocked until it has handlers.
+            # The server gets a session of its own, no input, and no descriptors of ours but its end of the socket. Its
+            # signals stay blocked until it has handlers.
             os.setsid()
             os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
             os.dup2(2, 1)  # The standard output is the application's alone.
@@ -527,7 +572,7 @@ class ProcessSupervisor:
             close_from(theirs.fileno() + 1)
             theirs.set_inheritable(True)
             os.environ[CHANNEL] = str(theirs.fileno())
-            os.environ.pop("WATCHDOG_PID", None)
+            os.environ.pop("WATCHDOG_PID", None)  # This names the front, but the server is to feed the watchdog.
 
         self._channel, self._restart_at = Channel(ours), inf
         with theirs:
@@ -541,7 +586,7 @@ class ProcessSupervisor:
             self._channel.socket.close()
         self._server, self._channel, self._server_code, self._serves_since = 0, None, code, inf
         if not self._application:
-            return
+            return  # Without an application, the present phase decides what the server's end means.
         if code not in _LEFT:
             pause_s = _PAUSES_S[min(self._restarts, len(_PAUSES_S) - 1)]
             self._restarts += 1
@@ -550,6 +595,7 @@ class ProcessSupervisor:
         elif self._stop_at == inf:
             self._log("info", "the server has left the cluster: stopping the application")
             self._give_notice(now)
+            # We act as if the front had relayed a SIGTERM just now, which also begins the stop.
             self._pass_on(_Signal(signal.SIGTERM, os.getpid(), False, now + _ECHO_S))
 
     def _end_server(self) -> None:
@@ -575,7 +621,10 @@ class ProcessSupervisor:
             self._log("error", "the server is down, so it cannot hand its work over")
 
     def _stop_server(self, until: float) -> None:
-        """Tell the server by when to stop, and kill it if it does not. One that was just restarted rejoins first."""
+        """Tell the server by when to stop, and kill it if it does not.
+
+        A server that was restarted a moment ago is told to rejoin first, so that it can ship its last changes.
+        """
         if self._channel is None:
             return
         if self._settings.has_target and self._restarts and time.monotonic() < self._serves_since + _STABLE_S:
@@ -597,6 +646,7 @@ class ProcessSupervisor:
         code = EXIT_CANNOT_RUN
         try:
             signal.set_wakeup_fd(-1)
+            # Python itself ignores SIGPIPE and SIGXFSZ, which the new program would inherit.
             for number in (*HEARD, signal.SIGPIPE, signal.SIGXFSZ):
                 signal.signal(number, signal.SIG_IGN if number in self._ignored else signal.SIG_DFL)
             prepare()
@@ -622,6 +672,7 @@ def _reap() -> dict[int, int]:
 
 
 def _kill(below: Descendants) -> None:
+    """Kill all processes below this one. We repeat the search, because they may fork meanwhile."""
     until = time.monotonic() + _KILL_S
     while (processes := below.find()) and time.monotonic() < until:
         for process in processes:
@@ -632,6 +683,7 @@ def _kill(below: Descendants) -> None:
 
 
 def _exit_code(code: int) -> int:
+    """Turn -N, which means an end by signal N, into 128 + N, as a shell does."""
     return code if code >= 0 else 128 - code
 
 

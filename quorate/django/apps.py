@@ -1,7 +1,11 @@
-"""The two forms of the app. Both install the outbox, and "quorate.django" also runs tasks in each web process.
+"""The two forms of the Django app, of which a project lists one in INSTALLED_APPS.
+
+Both install the *outbox*, which is the SQL table that holds a task until its transaction has committed. With
+"quorate.django", Django picks `Workers`, because that is the `default`, and each web process then also runs tasks. A
+*worker* is a consumer of one queue of tasks.
 
 The workers start at the first request. Any earlier moment would also start them in management commands, in tests, and
-in a parent that only forks workers.
+in a parent process that only forks the web server's processes.
 """
 
 from __future__ import annotations
@@ -53,6 +57,7 @@ class Workers(OutboxOnly):
         request_started.connect(self._start)
 
     def _start(self, sender: object, **_: object) -> None:
+        """Start the workers. This receives `request_started`, whose sender is the class of the request's handler."""
         if not (isinstance(sender, type) and issubclass(sender, WSGIHandler | ASGIHandler)):
             return  # The request comes from Django's test client.
         with self._lock:
@@ -63,13 +68,13 @@ class Workers(OutboxOnly):
                 worker = Context().run(backend.worker, queue)
                 Context().run(worker.start)
                 self._unstarted.pop()
-                if not self._started:
+                if not self._started:  # One hook stops all workers, so we install it only for the first.
                     self._stop_with_uvicorn()
                 self._started.append(worker)
         request_started.disconnect(self._start)
 
     def _stop_with_uvicorn(self) -> None:
-        """Let running tasks finish at the end of uvicorn's shutdown.
+        """Under uvicorn, let running tasks finish at the end of its shutdown, by wrapping its method `shutdown`.
 
         There is no official hook, because uvicorn skips Python's exit handlers and Django has no ASGI lifespan.
         """

@@ -1,14 +1,22 @@
 """The channels of one process's consumers, and the groups that they are in.
 
-The layer (layer.py) turns each of its calls into a `LayerOperation`, and publishes that to one topic. A position is the
-id of an operation in that topic. A mailbox holds the messages of one channel until its consumer takes them.
+The layer (layer.py) turns each of its calls into a `LayerOperation`, and publishes that to one topic. A *position* is
+the id that the topic has given an operation. A *mailbox* holds the messages of one channel until its consumer takes
+them.
 
 Every process reads every operation from the topic, and applies those that concern its own channels. So all processes
 agree whether a channel joined a group before or after a message, and a killed process leaves nothing in the store.
 
-A channel never skips a message. If it overflows, it is refilled from the topic whenever it is empty, and it fails once
-its next message has left the topic. So it delays no other channel, and its backlog stays in the store. A second thread
-does the refilling, and shares the operations that it has decoded between the channels.
+A channel never skips a message, and a slow consumer delays no other channel. So a mailbox has these states:
+
+1. Normally, the thread `Mailboxes` adds each message as it reads it from the topic.
+2. When a message finds the mailbox full, the mailbox gets a *backlog*. From then on its new messages stay in the topic,
+   and the backlog only notes where they begin and end.
+3. Whenever the consumer has emptied such a mailbox, a second thread *refills* it, by reading that part of the topic
+   again. Once a refill reaches the backlog's end, the mailbox is back in state 1.
+4. If the next message has left the topic by then, the channel fails.
+
+Several channels often lag over the same operations, so the second thread keeps those that it has decoded (`_History`).
 """
 
 from __future__ import annotations
@@ -53,6 +61,7 @@ class LayerOperation:
     group: str = ""
     body: bytes = b""
     id: str = field(default_factory=lambda: token_hex(8))
+    """A random id by which the sender recognises its operation in the topic. This is not its position."""
 
     @property
     def is_named(self) -> bool:
@@ -66,13 +75,16 @@ class _History:
     def __init__(self, topic: Topic[LayerOperation]) -> None:
         self._topic = topic
         self._decoded: OrderedDict[str, tuple[str, LayerOperation]] = OrderedDict()
-        """Each operation with its id, under the id that it follows."""
+        """By position, the next position and the operation there. The oldest comes first."""
         self._bytes = 0
         self._listeners: dict[str, listen[LayerOperation]] = {}
         """At most one listener, under its position. It is reused, because it may hold the rest of a fetched page."""
 
     def between(self, position: str, last_id: str) -> Iterator[tuple[str, LayerOperation]]:
-        """Yield the operations after one id, up to another id. Raises Compacted after a gap."""
+        """Yield the operations after `position`, up to and including `last_id`, each with its position.
+
+        Raises Compacted if the next one has left the topic.
+        """
         while position != last_id:
             position, operation = self._decoded.get(position) or self._read_after(position)
             yield position, operation
@@ -96,10 +108,11 @@ class _Backlog:
 
     channel: str
     position: str
+    """The position of the last operation that the channel has dealt with."""
     groups: set[str]
-    """The channel's groups at that position."""
+    """The channel's groups at that position. They may have changed since, so `advance` replays the changes."""
     last_id: str = ""
-    """The id of the channel's latest message."""
+    """The position of the channel's latest message, where the backlog ends."""
     is_requested: bool = False
     """Whether a refill is waiting or running."""
 
@@ -107,6 +120,7 @@ class _Backlog:
         """Move past the next operation, and return whether it has a message for the channel."""
         self.position = position
         if operation.channel != self.channel:
+            # This is for another channel, or it is a `group_send`, which has no channel.
             return operation.kind == "group_send" and operation.group in self.groups
         if operation.kind == "group_add":
             self.groups.add(operation.group)
@@ -160,6 +174,7 @@ class _Mailbox:
 
     def wake(self) -> None:
         for waiter in list(self.waiters):
+            # A waiter may be cancelled from its event loop at any time. This call either sees that, or prevents it.
             if not waiter.done() and waiter.set_running_or_notify_cancel():
                 waiter.set_result(None)
 
@@ -213,6 +228,7 @@ class Mailboxes(Thread):
                 if body := box.messages.pop():
                     return body
                 if error := box.error or self.error:
+                    # Each `take` raises its own copy, because raising adds to an exception's traceback.
                     raise copy(error)
                 if box.backlog and not box.backlog.is_requested:
                     box.backlog.is_requested = True
@@ -227,11 +243,13 @@ class Mailboxes(Thread):
                     box.waiters.remove(waiter)
 
     def _serve_refills(self) -> None:
+        """Refill the mailboxes that ask for it. This is the second thread, which reads without holding the lock."""
         while request := self._to_refill.get():
             box, backlog = request
             messages, error = self._read_backlog(backlog, box.messages.capacity)
             with self._lock:
                 if box.backlog is backlog:  # Otherwise the layer was flushed.
+                    # We can replace the messages, because a refill is requested only for an empty mailbox.
                     box.messages, box.error, backlog.is_requested = messages, error, False
                     if backlog.position == backlog.last_id:
                         box.backlog = None
@@ -255,7 +273,8 @@ class Mailboxes(Thread):
         except Exception as error:
             if not is_transient(error):
                 return messages, error
-            # A new listener raises in an outage instead of waiting. The next `take` asks for another refill.
+            # In an outage, a listener that has not read anything yet raises instead of waiting. We return what we have
+            # after a pause, and the next `take` that finds the mailbox empty asks for another refill.
             sleep(RETRY_S)
         return messages, None
 
@@ -299,9 +318,10 @@ class Mailboxes(Thread):
                     box.messages, box.groups, box.backlog = _Messages(box.messages.capacity), set(), None
 
     def _put(self, channel: str, position: str, operation: LayerOperation) -> None:
+        """Add a message to a mailbox, or to its backlog."""
         box = self._boxes[channel]
         if box.error:
-            return
+            return  # The channel has failed, and must get nothing after the message that it has missed.
         if not box.backlog and box.messages.is_full:
             # `self._position` is still that of the previous operation, so the backlog begins with this message.
             box.backlog = _Backlog(channel, self._position, box.groups.copy())
@@ -312,7 +332,10 @@ class Mailboxes(Thread):
             box.wake()
 
     def _sweep(self) -> None:
-        """Forget unused channels. Channels does not tell a layer when a consumer ends, but the consumer's task ends."""
+        """Forget unused channels, at most once in `expiry_s`.
+
+        Django Channels does not tell a layer when a consumer ends, so we go by whether the consumer's task has ended.
+        """
         now = monotonic()
         if now - self._swept_at < self._expiry_s:
             return

@@ -1,12 +1,16 @@
 """The outbox makes a task part of an SQL transaction.
 
-`enqueue` inserts the task into a table. After the commit, its process reads the row back, hands it over to the store,
-and deletes it. Only the table tells whether the task has committed, because Django calls `on_commit`'s functions even
-after `savepoint_rollback`. Workers sweep up the rows that are left, without waiting for them to become old. So a task
-may be handed over twice, and the store keeps a receipt for it until a sweep has seen that its row is gone.
+The outbox is an SQL table, into which `put` inserts the task. After the commit, the same process reads the row back,
+*hands it over* to Quorate's store, and deletes it. We read it back because only the table tells whether the task has
+committed: Django calls `on_commit`'s functions even after `savepoint_rollback`.
 
-A *receipt* is the task's id in a table of the store, which makes `receive` ignore a second handover (task_store.py). To
-*settle* a receipt is to let it expire. A task's id is a random *token* and the name of its queue.
+That process may die first, so workers also *sweep* the table, and hand over every row that they find, however new. So a
+task may be handed over twice. The store therefore keeps a *receipt* for each task, which makes its method `receive`
+ignore a second handover (task_store.py). Once a sweep has seen that the task's SQL row is gone, it *settles* the
+receipt, which lets it expire.
+
+A task's id is a random *token* and the name of its queue. In this file, a `task` is a row of the SQL table, and a `row`
+is a `TaskRow`, which is the form for the store.
 """
 
 from __future__ import annotations
@@ -52,12 +56,14 @@ class _Pause:
 
     def __init__(self) -> None:
         self._until = 0.0
+        """When the next request may try, or 0 if the last handover has succeeded."""
 
     def lets_try(self) -> bool:
         """Whether a request may wait for the cluster. After a failure, only one in each _PAUSE_S may."""
         if monotonic() < self._until:
             return False
         if self._until:
+            # This request tries for all. The others stay paused until its handover succeeds and calls `end`.
             self.begin()
         return True
 
@@ -72,12 +78,12 @@ _pause: Final = _Pause()
 
 
 class SqlOutbox:
-    """The outbox of the backend with this alias, in all databases. keep_s: as in `TaskBackend`."""
+    """The outbox of the backend with this alias, in all databases. keep_s: how long a failed task's result is kept."""
 
     def __init__(self, backend: str, keep_s: float) -> None:
         self._backend, self._keep_s = backend, keep_s
         self._uncommitted: WeakKeyDictionary[Any, list[str]] = WeakKeyDictionary()
-        """The ids that each connection has inserted since its last commit."""
+        """The ids that each connection has inserted since its last commit. Some may have been rolled back."""
 
     def put(self, connection: Any, row: TaskRow) -> None:
         """Make a task part of the connection's transaction."""
@@ -101,7 +107,7 @@ class SqlOutbox:
             connection.on_commit(partial(self._after_commit, connection))
 
     def find(self, task_id: str) -> TaskRow | None:
-        """The task with this id, if it is in the outbox. A database that fails matters only if no other has it."""
+        """Return the task with this id, if an outbox has it. A database's error is raised only if no other has it."""
         failure = None
         for database in databases():
             try:
@@ -123,8 +129,8 @@ class SqlOutbox:
         store, tasks = tasks_of(self._backend, queue_name), self._tasks(database).filter(queue_name=queue_name)
         last_key = 0
         while page := [*tasks.filter(pk__gt=last_key)[:_PAGE_ROWS]]:
-            # This update changes nothing, but it fails on a read-only replica. We must not sweep one, because it may
-            # still show tasks whose receipts have expired.
+            # This update changes nothing, but it fails on a read-only replica. We must not sweep a replica, because it
+            # may lag and still show tasks whose receipts have expired, which would then run a second time.
             tasks.filter(pk=page[0].pk).update(queue_name=queue_name)
             self._hand_over(store, database, page)
             last_key = page[-1].pk
@@ -136,7 +142,10 @@ class SqlOutbox:
             last_id = task_ids[-1]
 
     def _put_without_table(self, connection: Any, row: TaskRow) -> None:
-        """Refuse the task, unless it comes from a migration, which Django may run before that of the outbox."""
+        """Refuse the task, unless it comes from a migration, which Django may run before it creates the outbox.
+
+        A migration's task goes straight to the store, after the commit if Django tells us of that.
+        """
         modules = (frame.f_globals.get("__name__") for frame, _ in walk_stack(None))
         if "django.core.management.commands.migrate" not in modules:
             raise ImproperlyConfigured(f"the task was not enqueued, because {why_no_table(connection.alias)}")
@@ -167,7 +176,8 @@ class SqlOutbox:
         If the store refuses the page, we try each task alone, so that one bad task does not hold up the others.
         """
         try:
-            # A mirror is not swept, so its receipts are settled with those of its original.
+            # A mirror is an alias that Django's settings declare as a copy of another database, its original. Only the
+            # original is swept, so the receipts have to be under its name, or they would never be settled.
             store.receive(original_of(database), [*map(_row_of, page)])
         except _REFUSALS as error:
             if len(page) > 1:
@@ -176,12 +186,15 @@ class SqlOutbox:
                 return
             if not self._record_failure(store, database, page[0], error):
                 return
-        _pause.end()
+        _pause.end()  # The cluster has answered, so requests may wait for it again.
         # `delete` would fetch the rows again, and send signals.
         self._tasks(database).filter(pk__in=[task.pk for task in page])._raw_delete(database)
 
     def _record_failure(self, store: Tasks, database: str, task: Any, error: Exception) -> bool:
-        """Make a refused task a failed one, with its arguments if they fit. Returns False if that is refused too."""
+        """Store a task that the store has refused as a failed one, so that its result tells the user why.
+
+        We try with its arguments, and then without them, in case they are too large. Returns False if both are refused.
+        """
         row = TaskRow(f"{task.token}-{task.queue_name}", task.path, task.arguments_json, None, now(), finished_at=now())
         row.fail(error)
         for failed in (row, replace(row, arguments_json="[[], {}]")):
@@ -195,6 +208,7 @@ class SqlOutbox:
         return False
 
     def _tasks(self, database: str) -> Any:
+        """A QuerySet of this backend's tasks in one database, the oldest first."""
         return outbox_model().objects.using(database).filter(backend=self._backend).order_by("pk")
 
 

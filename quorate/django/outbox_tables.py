@@ -1,4 +1,7 @@
-"""Finds the databases that have the table of the outbox (outbox.py).
+"""Finds the databases that have the *outbox*, the SQL table that holds a task until its transaction has committed.
+
+A `database` here is an alias in Django's DATABASES. Once we have found the table in one, we remember that, so that
+enqueueing a task costs no further query.
 
 With django-tenants, a connection looks into its tenant's schema first, and then into the public one. Workers know no
 tenants, so all tasks have to go into the one table of the public schema.
@@ -23,6 +26,7 @@ _SCHEMA_OF_TABLE: Final = (
     "SELECT nspname FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace "
     "WHERE pg_class.oid = to_regclass('quorate_outbox')"
 )
+"""This asks PostgreSQL in which schema the connection would find the table by its bare name."""
 
 _with_table: dict[str, set[str]] = {}
 """The databases in which this process has found the table, each with the tenants that see it. "" is no tenant."""
@@ -46,7 +50,8 @@ def outbox_model() -> Any:
 def configured_databases() -> list[str]:
     """The aliases of the project's databases, apart from those that only mirror another.
 
-    A project may add a database at any time, and then Django fills in no defaults.
+    A project may add a database at any time. So we copy the settings before the loop, and expect missing keys, because
+    Django fills in no defaults for such a database. The dummy engine is what Django uses if none is configured.
     """
     return [
         alias
@@ -61,19 +66,24 @@ def original_of(database: str) -> str:
 
 
 def _mirrored_by(options: dict[str, Any]) -> str | None:
-    """The database of which these settings are a mirror, if any. Django declares a replica that way, for its tests."""
+    """The database of which these settings are a mirror, if any. A project marks a read replica with TEST["MIRROR"]."""
     return (options.get("TEST") or {}).get("MIRROR")
 
 
 def databases() -> list[str]:
     """The databases whose outboxes may have tasks. Those that are known to have the table come first."""
-    if is_in_test():  # Django replaces only the databases that the tests use, so the others have real tasks.
+    # Django replaces only the databases that the tests use, so the others may have real tasks, which must not go into
+    # the test's store. We therefore take only those in which this process has already found the table.
+    if is_in_test():
         return [*_with_table]
     return sorted(configured_databases(), key=lambda alias: alias not in _with_table) if is_installed() else []
 
 
 def has_table(database: str) -> bool:
-    """Ask beforehand, because a failed INSERT would break the caller's transaction, and does not name its cause."""
+    """Whether a task that this connection inserts would reach the outbox. For a tenant, that must be the public one.
+
+    We ask before inserting, because a failed INSERT would break the caller's transaction, and does not name its cause.
+    """
     tenant = _tenant_of(database)
     if tenant in _with_table.get(database, ()):
         return True
@@ -102,6 +112,7 @@ def why_no_table(database: str) -> str:
 
 
 def _lists_table(database: str) -> bool:
+    """Whether a database has the table. If the project's routers keep the table out of it, we send no query."""
     if not router.allow_migrate_model(database, outbox_model()):
         return False
     introspection = connections[database].introspection

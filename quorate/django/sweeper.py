@@ -1,7 +1,14 @@
 """Sweeps up the tasks that are left in the outbox of each database (outbox.py).
 
-A database may not answer for hours, and Django sets no timeout. So a helper thread does the sweeps. If one of them
-takes long, that helper is left to finish it, and a new helper goes on with the other databases.
+The outbox is an SQL table, from which a process normally moves its tasks to the store right after their commit. A
+*sweep* moves those that are left in one database, as after a crash. The thread `Sweeper` has all databases swept every
+few seconds.
+
+A database may not answer for hours, and Django sets no timeout. So a helper thread does the sweeps. If one sweep takes
+long, that helper is *left behind* to finish it, and a new helper goes on with the other databases.
+
+In a project's tests, nothing is left to timing: `start` waits for the first round, no helper is left behind, and `stop`
+waits for the threads.
 """
 
 from __future__ import annotations
@@ -35,17 +42,19 @@ class Sweeper(Thread):
         super().__init__(name="quorate-outbox", daemon=True)
         self._new_helper = partial(_Helper, outbox, queue_name)
         self._has_swept, self._is_stopping = Event(), Event()
+        """`_has_swept` is set once all databases have had their turn, or the thread has ended."""
         self._left_behind: dict[str, tuple[_Helper, float]] = {}
         """By database, the helper that is still sweeping it, and when to warn of that."""
 
     def start(self) -> None:
+        """Start the thread, unless the project has no outbox."""
         if is_installed():
             super().start()
             if is_in_test():  # The test's `drain` must find the tasks.
                 self._has_swept.wait()
 
     def stop(self) -> None:
-        """Start no further sweep. A sweep may be cut off at any point, so only a test waits for it."""
+        """Start no further round. The process may exit during a sweep without harm, so only a test waits for it."""
         self._is_stopping.set()
         if self.is_alive() and is_in_test():
             self.join()
@@ -80,7 +89,10 @@ class Sweeper(Thread):
 
 
 class _Helper(Thread):
-    """Keeps its connections from one sweep to the next, as far as CONN_MAX_AGE allows."""
+    """A thread that sweeps the databases that it is given, one at a time. It starts as soon as it is made.
+
+    Django's connections belong to a thread. So we reuse one helper, which keeps them as long as CONN_MAX_AGE allows.
+    """
 
     def __init__(self, outbox: SqlOutbox, queue_name: str) -> None:
         super().__init__(name="quorate-outbox-helper", daemon=True)
@@ -110,6 +122,7 @@ class _Helper(Thread):
 
     def _sweep(self, database: str) -> None:
         try:
+            # `call_as_request` drops broken and old connections before and after, as Django does around a request.
             call_as_request(partial(self._outbox.sweep, database, self._queue_name))
         except Exception as error:
             level = DEBUG if is_in_test() else WARNING  # A test may forbid queries, or keep SQLite locked.

@@ -6,6 +6,15 @@ task goes to the outbox first, so that it runs only if the transaction commits (
 `worker` returns a consumer of that queue, which calls `_run` with each id. `_run` imports the task, saves the row as
 RUNNING, calls the function, and saves the row as SUCCESSFUL or FAILED. An exception of the function is the task's
 result. If `_run` itself raises, as in an outage, the id stays in the queue and the task runs again.
+
+The id in the queue is the task's *item*. A worker holds a claim on it during `_run`, and once that claim is lost, the
+worker's writes raise LeaseLost. So only the item's holder can save an outcome.
+
+With `time_limit_s`, two limits apply. At the task's own limit, a timer of `_call` saves the task as FAILED. The
+consumer's limit is _RECORD_S later, and takes the item away.
+
+A project may use both libraries at once. So a task's errors, results and signals are those of the library that has made
+the task, which `library_of` returns.
 """
 
 from __future__ import annotations
@@ -66,7 +75,7 @@ _FULL_PAUSE_S: Final = 1
 _ID_CHARS: Final = 64
 """Django promises that the id of a result is no longer than this."""
 _RECORD_S: Final = 5
-"""A task keeps its item for so long after its time limit, because only the item's holder can record the failure."""
+"""The consumer's time limit is this much longer than the task's, so that the worker can still record the failure."""
 
 
 class _Worker(consume):
@@ -121,6 +130,7 @@ class TaskBackend(BaseTaskBackend):
         self._library = calling_library()
         if self.task_class is BaseTaskBackend.task_class:  # A subclass may have its own.
             self.task_class: type[Any] = self._library.base.Task
+        # We take our own options out of this copy, and the rest are the arguments of `consume`.
         self._worker_options = dict(self.options)
         self._worker_options.pop("enqueue_on_commit", None)
         self._warn_of_settings()
@@ -136,7 +146,8 @@ class TaskBackend(BaseTaskBackend):
     def worker(self, queue_name: str = "default") -> consume:
         """Return a consumer that runs the tasks of a queue. Use it in a `with` block, or call its `start`."""
         self._warn_of_settings()
-        # `_run` counts the attempts itself, because the result of a dead-lettered task would say RUNNING for ever.
+        # The consumer would dead-letter the item after its last attempt, and the row would then say RUNNING for ever.
+        # So the consumer never gives up, and `_run` counts the attempts itself.
         worker = _Worker(self._queue(queue_name).due, self._run, attempts=UNLIMITED, **self._worker_options)
         worker.new_sweeper = partial(Sweeper, self._outbox, queue_name)
         return worker
@@ -147,7 +158,7 @@ class TaskBackend(BaseTaskBackend):
 
     def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
         self.validate_task(task)
-        if is_method_running():  # The outbox would get a task for each run, even if the call fails.
+        if is_method_running():  # A method may run several times, or fail, and each run would enqueue the task.
             raise TypeError(
                 "the task was not enqueued, because it cannot be part of a replicated method or a `transaction` block. "
                 "Enqueue it afterwards, or append to a Queue of your class instead"
@@ -167,7 +178,7 @@ class TaskBackend(BaseTaskBackend):
     def get_result(self, result_id: str) -> Any:
         try:
             row = self._find(str(result_id))
-        except (TooLarge, ValueError):  # An id often comes from a URL.
+        except (TooLarge, ValueError):  # An id often comes from a URL, so it may be too long or malformed for a key.
             row = None
         if row is None:
             raise self._library.exceptions.TaskResultDoesNotExist(result_id)
@@ -187,18 +198,23 @@ class TaskBackend(BaseTaskBackend):
             _warn_once(f"a task inside an SQL transaction needs Quorate's outbox, which is missing. {INSTALL_ADVICE}")
 
     def _result_id(self, row: TaskRow) -> str:
-        """Cut a long name of a queue short, if `_find` can complete it from QUEUES. Workers need the whole name."""
+        """Return the id that Django sees, which should have at most _ID_CHARS characters.
+
+        Cutting an id loses the end of its queue's name. So we cut it only if QUEUES lists that name, from which `_find`
+        can complete it. The store and the workers always use the whole id.
+        """
         return row.id[:_ID_CHARS] if queue_name_in(row.id) in self.queues else row.id
 
     def _find(self, result_id: str) -> TaskRow | None:
         """Look a task up by the id of its result, which `_result_id` may have cut short."""
         token = result_id.partition("-")[0]
         whole_ids = (f"{token}-{name}" for name in self.queues)
+        # The candidates are the id as it is, and each whole id that would be cut to it.
         for task_id in {result_id, *(whole_id for whole_id in whole_ids if whole_id[:_ID_CHARS] == result_id)}:
             queue = self._queue(queue_name_in(task_id))
             if row := queue.find(task_id):
                 return row
-            # The task may leave the outbox between the two looks.
+            # The task may have moved from the outbox to the store since we looked, so we look in the store once more.
             if is_from_outbox(task_id) and (row := self._outbox.find(task_id) or queue.find(task_id)):
                 return row
         return None
@@ -211,7 +227,7 @@ class TaskBackend(BaseTaskBackend):
         queue = self._queue(queue_name_in(task_id))
         row = queue.find(task_id)
         if row is None or row.finished_at:
-            return
+            return  # An earlier attempt has saved the outcome, but its worker did not get to remove the item.
         try:
             task = _import_task(row.path)
         except BaseException as error:
@@ -231,17 +247,22 @@ class TaskBackend(BaseTaskBackend):
         row.started_at = row.started_at or row.last_attempted_at
         row.worker_ids.append(f"{socket.gethostname()}:{os.getpid()}")
         with outside_time_limit():  # Waiting for the cluster does not count towards the consumer's time limit.
-            _through_outage(partial(queue.save, row))  # A lost response must not use up an attempt.
+            # We repeat the save if its response is lost. Raising would use up an attempt without running the task.
+            _through_outage(partial(queue.save, row))
         try:
             row.value_json = json.dumps(plain_json(self._call(task, row), "the return value of a task"))
         except BaseException as error:
-            # A task that has failed only because the process is exiting has no outcome yet.
+            # A task that has failed only because the process is exiting has no outcome yet, so another worker runs it
+            # again. If a stop has taken the item away, we need no such test, because `_finish` then raises LeaseLost.
             if is_exiting() and any(map(is_from_exit, causes_of(error))):
-                raise  # Another worker runs the task again. A stop that has taken the item away also refuses `_finish`.
+                raise
+            # An error such as NoLeader may also come from the task's use of another cluster. So it earns another
+            # attempt only if our own cluster is in trouble too.
             may_run_again = any(map(is_transient, causes_of(error))) and len(row.worker_ids) < self._attempts
             if may_run_again and not self._answers_promptly(row):
-                raise  # The outage has kept the task from doing its work, so the task runs again.
-            self._finish(row, error)  # Django's receiver logs the exception that is being handled.
+                raise
+            # We finish inside `except`, because Django's signal receiver logs the exception that is being handled.
+            self._finish(row, error)
             return
         try:
             self._finish(row)
@@ -255,7 +276,8 @@ class TaskBackend(BaseTaskBackend):
         args = [*context, *result.args]
         if self._limit_s is None:
             return task.call(*args, **result.kwargs)
-        # Another thread records the failure, because the function may never return.
+        # Another thread records the failure, because the function may never return. It needs our context, which holds
+        # the claim on the item, and its own copy of the row, which we may still change.
         error = TimeoutError(f"the task ran for longer than time_limit_s={self._limit_s:g}")
         timer = Timer(self._limit_s, copy_context().run, (self._finish_at_limit, deepcopy(row), error))
         timer.daemon = True
@@ -265,6 +287,7 @@ class TaskBackend(BaseTaskBackend):
                 return async_to_sync(asyncio.wait_for)(task.acall(*args, **result.kwargs), self._limit_s)
             return task.call(*args, **result.kwargs)
         except TimeoutError:
+            # Wait for the timer, because it may be running just now, and may still set the cause.
             timer.cancel()
             timer.join()
             # The timer has found an outage, and has recorded nothing. With that cause, `_run` lets the task run again.
@@ -287,7 +310,7 @@ class TaskBackend(BaseTaskBackend):
             self._finish(row, error)
 
     def _answers_promptly(self, row: TaskRow) -> bool:
-        """A slow answer counts as an outage too, because the request has probably waited for the outage's end."""
+        """Whether the cluster answers within _PROMPT_S. A slower request has probably waited for an outage to end."""
         began = monotonic()
         return not self._outage(row) and monotonic() - began < _PROMPT_S
 
@@ -301,15 +324,19 @@ class TaskBackend(BaseTaskBackend):
         return None
 
     def _finish(self, row: TaskRow, error: BaseException | None = None) -> None:
-        """Save the task's outcome. Unless the task has another one already, count it, and send Django's signal."""
+        """Save the task's outcome, which is a failure if there is an `error`.
+
+        Unless another outcome was saved first, we also count the task in the metrics, and send Django's signal.
+        """
         finished_at = now()
         row.status, row.finished_at = "SUCCESSFUL", finished_at
         if error is not None:
             row.fail(error)
         if self._save_outcome(row):
-            # A failed task is not dead-lettered, so the alerts can see it only as a failed call.
+            # A failed task is not dead-lettered, so alerts would not see it. We therefore count each task as if it were
+            # a call of a replicated method, under its path.
             names = names_of("django-tasks", row.path)
-            # The first of these figures is the number of failed calls.
+            # These are the number of errors, the number of lost commits, and the table over which they were lost.
             trouble = (int(error is not None), 0, "")
             took_s = max(0, (finished_at - (row.last_attempted_at or finished_at)).total_seconds())
             method_counts_of(shared_client()).count(

@@ -31,16 +31,18 @@ from transport.system.users import user_name
 _OPTION: Final = re.compile(r"`[^`]*`|(?<![^\s('])(--[a-z][a-z-]*[a-z])(?![\w/-])( (?=off\b|\d|[A-Z]{4}))?")
 """Matches an option (group 1), and the blank after it if a value follows (group 2).
 
-A command in backticks is matched whole and without groups, and so keeps its options.
+An option must begin a word or follow "(" or "'", and must not go on like a path. A value is "off", a number, or a
+placeholder in capitals such as HOST:PORT. A command in backticks is matched whole and without groups, and so keeps its
+options.
 """
 
 
 def advise(error: QuorateError, config: NodeConfig) -> str:
     """The text of an error at a server's start, with the process or file owner that has caused it."""
     found = ""
-    if isinstance(error, LinkError):
+    if isinstance(error, LinkError):  # The server could not open its own port.
         found = _port_holder([config.bind])
-    elif isinstance(error, HttpError):
+    elif isinstance(error, HttpError):  # It could not open the port of HTTP or of etcd's API.
         found = _port_holder([config.http_address, config.etcd])
     elif isinstance(error, StorageError | KeyFileError) or isinstance(error.__context__, PermissionError):
         found = _file_owner(config)
@@ -48,7 +50,11 @@ def advise(error: QuorateError, config: NodeConfig) -> str:
 
 
 def as_variables(text: str) -> str:
-    """The text with QUORATE_BIND for --bind, and so for all options of a server."""
+    """Return the text with each option of a server replaced by its variable.
+
+    So "--bind" becomes "QUORATE_BIND", "--bind HOST:PORT" becomes "QUORATE_BIND=HOST:PORT", and the flag "--closed"
+    becomes "QUORATE_CLOSED=true".
+    """
     options = {
         name: parameter for parameter in SERVER.params if isinstance(parameter, click.Option) for name in parameter.opts
     }
@@ -70,7 +76,7 @@ def _port_holder(addresses: list[str | None]) -> str:
         holder = port_holder(port)
         if holder is None:
             continue
-        if not holder.pid:
+        if not holder.pid:  # We may look only into our own user's processes, so we have found none.
             return f"Port {port} is held by a process of another user"
         for file in map(Path, holder.files):
             # A process that has a raft.db and the lock file beside it open is a Quorate server.
@@ -99,12 +105,14 @@ def _file_owner(config: NodeConfig) -> str:
 def _needed_files(config: NodeConfig) -> Iterator[tuple[Path, int]]:
     """The server's files and their folders, outermost first, each with the access that it needs."""
     data_dir = config.data_dir
+    # Each setting that is a path, such as a key file, must be readable, and we must be able to enter its folders.
     for path in asdict(config).values():
         if isinstance(path, Path):
             yield from ((folder, os.X_OK) for folder in reversed(path.parents))
             yield path, os.R_OK
     # The data directory may not exist yet. Then the server has to create it in its nearest parent that does.
     yield next(folder for folder in (data_dir, *data_dir.parents) if os.path.exists(folder)), os.W_OK | os.X_OK
+    # The server also writes these, which a run as another user may have left in the data directory.
     for pattern in ("hosted", "hosted/locks", "lock", "*.db*"):
         with suppress(OSError):
             yield from ((path, os.R_OK | os.W_OK) for path in data_dir.glob(pattern))

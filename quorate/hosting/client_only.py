@@ -1,8 +1,11 @@
 """`hosted` with QUORATE_CLIENT_ONLY: the process uses the servers of other hosts, and starts none.
 
 This is for a background worker or a one-off task, which has a replica's settings but must not get a store of its own.
-`ClientOnly` stands in for the `HostingWorker` of worker.py, so its `join` and `leave` also return the pauses to sleep,
-of which it has none. `refuse_stray_store` catches a process in which somebody has forgotten the variable.
+`Hosted` uses a `ClientOnly` in place of the object that would start and share a server. It expects `join` and `leave`
+to return the seconds that it should sleep, and here there are none.
+
+`refuse_stray_store` is for a process in which somebody has forgotten QUORATE_CLIENT_ONLY, and which would silently
+write to a new, empty store.
 """
 
 from __future__ import annotations
@@ -32,7 +35,9 @@ class ClientOnly:
 
     def __init__(self, config: NodeConfig) -> None:
         self._destination = of_client_only(config)
+        """The addresses and the key file from the settings, and the cluster that we expect there."""
         self._client: SyncClient | None = None
+        """The client of `sync_client`, which `is_ready` has to get connected."""
 
     def sync_client(self, timeout_s: float) -> SyncClient:
         """The client for `with` and `start()`."""
@@ -46,8 +51,9 @@ class ClientOnly:
         return client
 
     def join(self) -> Iterator[float]:
-        """Have SIGTERM end the program as it does in a replica, also as process 1.  There is nothing to wait for."""
-        # What matters is the handler that this installs, because process 1 ignores a SIGTERM without one.
+        """Have SIGTERM end the program, also if it is process 1 of a container.  There is nothing to wait for."""
+        # Process 1 ignores a SIGTERM for which it has no handler. So what matters is the handler that this installs,
+        # which ends the program, and not the function that we pass.
         call_at_sigterm(self._forget_client)
         return iter(())
 
@@ -60,11 +66,12 @@ class ClientOnly:
         """Whether the client has lately heard from its cluster that it has a quorum."""
         try:
             if self._client is not None:
-                # `async_client` starts the client's thread in this process.
-                async_client(self._client)  # A forked child may get probes before its first call.
+                # A forked child may be asked before its first call, when its client has not connected yet. So we start
+                # the client's thread in this process, which connects.
+                async_client(self._client)
         except Unreachable:
             return False
-        # This object describes the cluster that we expect, and the client tells it of that cluster's health.
+        # The client tells this object what it hears of the cluster's health, so we send no request here.
         expected = self._destination.expected_cluster
         return expected is not None and expected.is_ready()
 
@@ -75,14 +82,16 @@ class ClientOnly:
 def refuse_stray_store(config: NodeConfig) -> None:
     """Raise ConfigError if these settings make a new lone store by default, while the environment names a server."""
     database = config.data_dir / RAFT_DB
-    # Peers, a chosen directory or an empty QUORATE_RUN show that the user wants a server here.
+    # Peers or a chosen directory show that the user wants a server here. So does an empty QUORATE_RUN, which is how a
+    # process says that it does not want the server of `quorate run`.
     if config.peers or config.data_dir != DEFAULTS.data_dir or os.environ.get(VARIABLE) == "":
         return
     if os.path.exists(database):
-        return
-    with suppress(AddressError, SpellingError):  # Such a text names no server.
+        return  # The store is not new.
+    with suppress(AddressError, SpellingError):  # A malformed QUORATE_ADDRESS names no server.
         for address in given_addresses():
-            # Another worker may have started this folder's server meanwhile, and that one may have answered.
+            # We look for the database again, because another process of the application may have started this folder's
+            # server meanwhile. That server may be the one that has answered.
             if is_server_at(parse_address(address)) and not os.path.exists(database):
                 raise ConfigError(
                     f"hosted() would create a new, empty store in {config.data_dir.absolute()}, but {ADDRESS} names a "

@@ -1,12 +1,16 @@
 """`Lease`, which is renewed for as long as its `async with` lasts.
 
-The servers end a lease by the log's time (docs/applications/locks.md).  The client goes by its own clock, which runs on
-while the machine sleeps, and counts from before it sent the renewal: so it gives the lease up before the servers do.
+The servers end a lease by the *log's time*, which stands still while the cluster cannot commit. The client goes by its
+own clock instead, which runs on even while the machine sleeps, and counts from before it sent the renewal. So the
+client gives a lease up before the servers do. Between those two moments the lease is *overdue*: `is_held` is false, but
+a renewal may still succeed.
 
 A task renews the lease. If the lease is lost, that task cancels the *body*, which is the task inside the `async with`,
-and `_end` turns the cancellation into LeaseLost. The lease is revoked by a task of the client's `Cleanup` (cleanup.py),
-so that this also happens if the body is cancelled. `note_start` turns off the warning about a lease that was never
-entered.
+and `_end` turns the cancellation into LeaseLost. A cancelled body may be unable to send anything, so the lease is
+revoked by a task of the client's `Cleanup`, and `outcome` waits for that task without cancelling it.
+
+`Lock` is built on a lease, and also uses its `_lose`, `_lost` and `_release`. `note_start` turns off the warning about
+a lease that was never entered.
 """
 
 from __future__ import annotations
@@ -30,6 +34,7 @@ if TYPE_CHECKING:
 RENEWALS: Final = 3
 """How many times a lease is renewed per `ttl_s`."""
 RETRY_S: Final = 0.2
+"""The pause after a failed attempt, and the least time that a renewal is given."""
 LOOK_S: Final = 1.0
 """How often the clock is read: the event loop's timers stand still while the machine sleeps."""
 ENTERED_TWICE: Final = (
@@ -70,7 +75,7 @@ class Lease(NeedsStart):
         """How often the task had been cancelled before it entered. It may be cleaning up after those."""
         self._renewer: asyncio.Task[None] | None = None
         self._has_left: asyncio.Future[None]
-        """It is done when the block is left. A client that is closing waits for that if the body was cancelled."""
+        """Done once the block is left. A closing client waits for this if the body was cancelled."""
 
     @property
     def is_held(self) -> bool:
@@ -112,7 +117,12 @@ class Lease(NeedsStart):
             self._is_entered = False
 
     async def _end(self, error: BaseException | None) -> None:
-        """Revoke the lease, or raise LeaseLost if it has not lasted. error: what the body has raised."""
+        """Revoke the lease, or raise LeaseLost if it has not lasted. error: what the body has raised.
+
+        - If the lease is known to be lost, there is nothing to revoke, and we raise LeaseLost.
+        - If it is held, we revoke it, and raise nothing even if that fails.
+        - If it is overdue, the revoke decides: a success shows that the lease has lasted, and a failure raises.
+        """
         assert self._renewer is not None, "it was entered"
         is_overdue = not self.is_held
         # This comes before any `await`, because `is_held` must be false during the release.
@@ -124,20 +134,21 @@ class Lease(NeedsStart):
             try:
                 await outcome(self._release())
             except ClientError as failure:
-                # A failed revoke is usually harmless, because the lease ends by itself. But if it was overdue by our
-                # clock, only a successful revoke could have shown that it had lasted, so it counts as lost.
+                # A failed revoke is usually harmless, because the lease ends by itself. An overdue lease counts as lost
+                # though, unless the body was cancelled from outside, which must not turn into LeaseLost.
                 if is_overdue and not isinstance(error, asyncio.CancelledError):
                     self._lost = f"was not renewed in time: {failure}"
-            # `await self._renewer` could not tell its cancellation from one of this task.
+            # With `await self._renewer`, we could not tell the renewer's cancellation from one of this task.
             await asyncio.wait([self._renewer])
             if not self._lost:
                 return
-        # `_lose` has cancelled the body. We take that back, as `asyncio.timeout` does, and raise LeaseLost instead.
+        # If `_lose` has cancelled the body, we take that back, as `asyncio.timeout` does, and raise LeaseLost instead.
         body = self._body if isinstance(error, asyncio.CancelledError) else None
         if body is not None and body.uncancel() > self._cancelled_before:
-            return  # it was cancelled from outside as well, and CancelledError has to go on
+            return  # The body was cancelled from outside as well, so its CancelledError has to go on.
         lost = LeaseLost(f"lease {self.id} {self._lost}")
-        vars(lost)["certainly_not_applied"] = False  # What the body has written until then remains.
+        # What the body has written until the loss remains. `vars` overrides the class variable for this one error.
+        vars(lost)["certainly_not_applied"] = False
         raise lost from error
 
     def _release(self) -> asyncio.Task[None]:
@@ -155,19 +166,22 @@ class Lease(NeedsStart):
             raise
 
     async def _renew_until_lost(self) -> None:
-        renew_at = self._expires_at - self._ttl_s + self._ttl_s / RENEWALS
+        granted_at = self._expires_at - self._ttl_s
+        renew_at = granted_at + self._ttl_s / RENEWALS
         while True:
             began = self._clock()
             if began < renew_at:
                 await asyncio.sleep(min(renew_at - began, LOOK_S))
                 continue
             try:
+                # The renewal may take the time that is left. An overdue lease, as after a pause, still gets one try.
                 await self._renew(max(RETRY_S, min(self._expires_at - began, self._ttl_s)))
             except NotFound:
                 self._lose("has ended")
                 return
             except (TurnedAway, ClusterReplaced) as error:
-                # At once, not when the time is over: the body can still clean up before others get the lock.
+                # The servers refuse our key, or the cluster was replaced, so no retry can help. We give up now, and not
+                # when the time is over, so that the body can still clean up before others get its lock.
                 self._lose(f"can no longer be renewed: {error}")
                 return
             except (ClientError, TimeoutError) as error:
@@ -180,7 +194,10 @@ class Lease(NeedsStart):
                 renew_at = began + self._ttl_s / RENEWALS
 
     async def _renew(self, timeout_s: float) -> None:
-        """Renew the lease once.  Raises TimeoutError if it expired while the machine slept."""
+        """Renew the lease once. Raises TimeoutError if `timeout_s` has passed while the machine slept.
+
+        The call's own timeout does not count that time, so we also look at our clock while we wait.
+        """
         until = self._clock() + timeout_s
         renewal = asyncio.ensure_future(self._kv.renew(self.id, timeout_s=timeout_s))
         try:
@@ -193,12 +210,12 @@ class Lease(NeedsStart):
             await renewal
         finally:
             if not renewal.cancel():
-                # asyncio warns about an exception that nobody has looked at.
+                # The renewal is done. We fetch its exception, because asyncio warns about one that nobody has seen.
                 renewal.exception()
 
     def _lose(self, why: str) -> None:
         if self._lost:
-            return  # A lock's watch and a renewal can both find it, and the body may be cleaning up.
+            return  # A lock's watch and a renewal can both find the loss. A second cancel would disturb the clean-up.
         self._lost = why
         if self._body is not None:
             self._body.cancel()

@@ -1,7 +1,11 @@
 """`check_state_machine`: finds mistakes in a program's state machine that would make servers differ.
 
-It applies the same commands several times. Each run changes one thing that may differ between servers, and must give
-the results and answers of the first. Hash seed and clock belong to a process, so those runs are in child processes.
+It applies the same commands in several *runs*, each on a new state machine. Each run changes one thing that may differ
+between servers, such as the queries that were asked or a restore from a snapshot, and must see what the first run saw.
+
+The hash seed and the clocks belong to a process, so the runs that change those are in child processes. They are
+compared with the first child, and not with our own first run, because our hash seed is unknown. The children cannot
+shift the clock of `datetime`, which is read in C, so they watch for calls such as `datetime.now` instead.
 """
 
 from __future__ import annotations
@@ -79,7 +83,8 @@ def check_state_machine(
     )
     _compare(first, script.run(reads=0), "without earlier reads", "read must change nothing")
     _compare(first, script.run(reads=2), "when each query is asked twice", "read must change nothing")
-    # From here on equal states may give other bytes, as a set does that was filled in another order.
+    # Equal states may have different snapshots after a restore or with another hash seed, for example if they contain a
+    # set. So `loose` takes no snapshots to compare, and its runs are judged by their results and answers.
     loose = evolve(script, has_snapshots=False)
     _compare(first, loose.run(), "without earlier snapshots", "snapshot must change nothing")
     _compare(first, loose.run(through=[machine]), "after a restore", "snapshot and restore must keep the whole state")
@@ -93,6 +98,7 @@ def check_state_machine(
         advice = "old commands must keep their meaning, and new commands must wait until every server knows them"
         _compare(first, evolve(loose, machine=previous).run(), "with the previous class", advice)
         advice = "each class must be able to read the other's snapshots, because both run during an upgrade"
+        # The first list moves the state to the previous class for good. The second goes there and back at each command.
         for through in ([previous], [previous, machine]):
             _compare(first, loose.run(through=through), "after a restore by the other class", advice)
         _compare(first, loose.read_late(previous), "when the previous class reads a new snapshot", advice)
@@ -138,17 +144,21 @@ class _Script:
                 seen[f"the result of {self._name(count)}"] = self._apply(machine, count)
             for factory in through:
                 machine = self._restore(factory, self._snapshot(machine, count), count)
-            for _ in range(reads or count == len(self.commands)):
+            is_last = count == len(self.commands)
+            for _ in range(reads or int(is_last)):
                 seen |= self._answers(machine, count)
             if self.has_snapshots:
-                # This is the snapshot as servers compare it with each other's.
+                # Servers compare a machine's `compared_state` if it has that method, and otherwise its snapshot.
                 compared = _call(f"snapshot after {self._name(count)}", compared_state_of, machine)
                 digest = sha256(b"".join(self._chunks(compared, count))).hexdigest()
                 seen[f"the hash of the snapshot after {self._name(count)}"] = digest[:16].encode()
         return seen
 
     def read_late(self, reader: Factory) -> Seen:
-        """The answers of `reader` from snapshots whose chunks were taken after the next command."""
+        """The answers of `reader`, restored from snapshots whose chunks are read only after the next command.
+
+        A server does that with a `frozen_view`, so such a snapshot must not show the later command.
+        """
         machine = _new(self.machine)
         seen: Seen = {}
         for count in range(len(self.commands)):
@@ -205,6 +215,7 @@ def _new(factory: Factory) -> StateMachine:
 
 
 def _call(what: str, method: Callable[[Any], T], argument: object) -> T:
+    """Call the program's code, and turn its error into an AssertionError that names the step."""
     try:
         return method(argument)
     except (Exception, SystemExit) as error:
@@ -222,6 +233,7 @@ def _compare(expected: Seen, seen: Seen, when: str, advice: str) -> None:
     """Raise AssertionError at the first difference. Only what both runs have recorded is compared."""
     for what, value in seen.items():
         if value != expected.get(what, value):
+            # We show both values from shortly before their first difference.
             start = max(0, len(os.path.commonprefix([value, expected[what]])) - _SHOWN_BYTES // 2)  # noqa: RUF071
             before, now = _shown(expected[what], start), _shown(value, start)
             raise AssertionError(f"{what} is {before}, but {now} {when}: {advice}")
@@ -246,7 +258,7 @@ def _run_apart(script: _Script, seed: int, shift_s: int = 0) -> Seen:
     main = getattr(sys.modules["__main__"], "__file__", "") if b"__main__" in pickle.dumps(script.machine) else ""
     environment = {"PYTHONHASHSEED": str(seed), "PYTHONPATH": os.pathsep.join(map(str, sys.path)), _IN_CHILD: "1"}
     with TemporaryDirectory(prefix="quorate-") as folder:
-        # Not through stdout: the class may print.
+        # The script goes to the child in this file, and the result comes back in it. The class may print to stdout.
         file = Path(folder, "run")
         file.write_bytes(pickled)
         line = [sys.executable, "-c", f"from {__name__} import _child; _child()", str(file), main, str(shift_s)]
@@ -255,14 +267,15 @@ def _run_apart(script: _Script, seed: int, shift_s: int = 0) -> Seen:
             why = child.stderr.decode(errors="replace").strip().rpartition("\n")[2]
             raise TypeError(f"another process cannot run this state machine ({why}): {advice}")
         seen: Seen | str = pickle.loads(file.read_bytes())  # noqa: S301 - from our child, in a private folder
-    if isinstance(seen, str):
+    if isinstance(seen, str):  # The child has found a mistake itself, and this is its message.
         raise AssertionError(seen)
     return seen
 
 
 def _child() -> None:
+    """The child's side of `_run_apart`. It replaces the script in the file with what it has seen, or with an error."""
     file, main, shift_s = sys.argv[1:]
-    # Before the class is imported: its module may say `from time import time`.
+    # We shift the clocks before the class is imported, because its module may say `from time import time`.
     _shift_clocks(int(shift_s))
     if main:
         import_main_path(main)
@@ -271,7 +284,7 @@ def _child() -> None:
     dates: list[str] = []
 
     def note_dates(frame: FrameType, event: str, function: Any) -> None:
-        """The clock of `datetime` cannot be shifted, so its use in the class's own module counts as the mistake."""
+        """Python calls this for each call. Note if the class's module, or a base's, reads the clock of `datetime`."""
         if event == "c_call" and function.__name__ in ("now", "utcnow", "today"):
             owner = function.__self__
             if isinstance(owner, type) and issubclass(owner, date) and frame.f_globals.get("__name__") in modules:
@@ -290,10 +303,12 @@ def _child() -> None:
 
 
 def _shift_clocks(shift_s: int) -> None:
+    """Replace the functions of `time` with shifted ones. A default argument binds each lambda to its real function."""
     clocks = vars(time)
     for name in ("time", "monotonic", "perf_counter"):
         clocks[name] = lambda real=clocks[name]: real() + shift_s
         clocks[f"{name}_ns"] = lambda real=clocks[f"{name}_ns"]: real() + shift_s * 10**9
+    # Without a time as their argument, these read the real clock in C. So we pass them the shifted time.
     for name in ("gmtime", "localtime", "ctime"):
         clocks[name] = lambda at=None, real=clocks[name]: real(time.time() if at is None else at)
     clocks["strftime"] = lambda form, at=None, real=time.strftime: real(form, at or time.localtime())

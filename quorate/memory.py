@@ -5,7 +5,12 @@ loop that needs no socket.
 
 Like any `SyncClient`, a `MemoryClient` runs an asyncio client on a thread's loop, which here is an `AsyncMemoryClient`.
 That one overrides the methods in which a `Client` would use the network: `_open`, `_begin` for each request, and
-`_close`. `memory.access()` locks the store and brings its clock up to date.
+`_close`. A request is a `Call`, and its `promise` is the future on which the caller waits. `memory.access()` locks the
+store and brings its clock up to date.
+
+Two things take more than a call to the store. A watch has to wait for a change, which `_answer_watches` does in place
+of a server. And the locks and leases that the program holds must survive a jump of the clock, which `_LeaseGranter`
+arranges. The functions at the end give the rest of Quorate access to a client's store.
 """
 
 from __future__ import annotations
@@ -53,12 +58,13 @@ class MemoryClient(SyncClient):
     """
 
     def __init__(self) -> None:
-        super().__init__(DEFAULT_ADDRESS)  # It never connects, and must not read the environment's key.
+        # We never connect to this address. Without one, the client would read the environment's address and key.
+        super().__init__(DEFAULT_ADDRESS)
         self._use(MemoryStore())
 
     def _use(self, memory: MemoryStore) -> None:
         self._memory = memory
-        self._make = partial(AsyncMemoryClient, memory)
+        self._make = partial(AsyncMemoryClient, memory)  # This makes the asyncio client that the thread runs.
 
     def advance(self, seconds: float) -> None:
         """Move the client's clock forward, without waiting.
@@ -87,8 +93,8 @@ class MemoryClient(SyncClient):
 
         Use this on an event loop, because `drain` would block the loop that your handlers need.
         """
-        # A test may have frozen the loop's clock or mocked `time.sleep`, and its handlers may occupy all of the loop's
-        # own threads.
+        # We pause in a thread of our own. A test may have frozen the loop's clock or mocked `time.sleep`, and its
+        # handlers may occupy all threads of the loop's executor.
         with ThreadPoolExecutor(1, "quorate-drain") as thread:
             for pause_s in self._memory.drain(_checked_ms(seconds), timeout_s):
                 await asyncio.get_running_loop().run_in_executor(thread, threading.Event().wait, pause_s)
@@ -134,7 +140,10 @@ class MemoryClient(SyncClient):
         )
 
     def _ask(self, op: str, body: bytes, _timeout_s: float | None) -> Any:
-        """Answer a request in this thread, because the client's loop may be waiting for this thread's method to end."""
+        """Answer a request in this thread, and not on the client's loop.
+
+        The caller may be a replicated method that holds the store's lock, and the loop may be waiting for that lock.
+        """
         if not self.is_open:
             raise Unreachable(CLOSED)
         return _answer(self._memory, op, checked_body(op, body))
@@ -167,7 +176,7 @@ class AsyncMemoryClient(Client):
 
     async def _close(self) -> None:
         """End its locks and leases.  Watches that still wait raise Unreachable."""
-        self._forget_closed_loop()
+        self._forget_closed_loop()  # If our event loop was closed first, this drops the state that belongs to it.
         self.is_open = False
         self._memory.listeners.discard(self._on_store_change)
         for call in self._waiting_watches:
@@ -186,18 +195,19 @@ class AsyncMemoryClient(Client):
         self._reset()
 
     def _reset(self) -> None:
+        """Set the state of a client that is not connected. `Client.__init__` calls this too."""
         super()._reset()
         self._waiting_watches: dict[Call, Watch] = {}
-        """The requests for changes that have none yet. A server would keep them waiting too."""
+        """The requests of watches for which there is no change yet. A server would keep them waiting too."""
         self._leases: set[int] = set()
-        """Those of this client's `Lease` and `Lock` objects. They end when it closes."""
+        """The ids of the leases of this client's `Lease` and `Lock` objects. They end when the client closes."""
         self._alarm: asyncio.TimerHandle | None = None
         """Wakes the watches at the store's next deadline, because nothing else makes a store in memory expire a row."""
 
     def _open(self, loop: asyncio.AbstractEventLoop) -> None:
         self._forget_closed_loop()
         self._loop, self._up, self.is_open = loop, asyncio.Event(), True
-        self._up.set()
+        self._up.set()  # `connect` waits for this event, which says that a server can be reached.
         self._memory.listeners.add(self._on_store_change)
 
     def _repair(self) -> None:
@@ -210,7 +220,7 @@ class AsyncMemoryClient(Client):
             self._waiting_watches[call] = query
             self._on_store_change()
         else:
-            # Later, so that a task which asks in a loop lets the others run.
+            # We answer on the loop's next pass, so that a task which asks again and again lets the other tasks run.
             self._loop.call_soon(self._answer_call, call)
 
     def _answer_call(self, call: Call) -> None:
@@ -232,6 +242,7 @@ class AsyncMemoryClient(Client):
             for call, query in [*self._waiting_watches.items()]:
                 answer = store.read(encode(query))
                 result = decode_result(answer)
+                # The promise is done already if the caller has been cancelled. Its watch is then only dropped.
                 if not call.promise.done() and isinstance(result, Changes) and not result.changes:
                     self._waiting_watches[call] = msgspec.structs.replace(query, after=result.revision)
                     continue
@@ -241,12 +252,14 @@ class AsyncMemoryClient(Client):
             if self._alarm:
                 self._alarm.cancel()
             deadline_ms = store.next_deadline_ms
+            # In real time a row can expire while nobody uses the store. Otherwise only `advance` and `drain` move the
+            # clock, and they tell us of their changes.
             if self._waiting_watches and self._memory.is_in_real_time and deadline_ms:
                 self._alarm = self._loop.call_later((deadline_ms - store.wall_ms) / 1000, self._answer_watches)
 
 
 class _LeaseGranter(KeyValue):
-    """The store for a `Lease` or a `Lock`. It marks their leases as held, so that they never age."""
+    """The `kv` of a `Lease` or a `Lock`. It adds their leases to the store's `held_leases`, which never age."""
 
     def __init__(self, client: AsyncMemoryClient) -> None:
         super().__init__(client)

@@ -5,10 +5,16 @@ and the *log* time, by which leases end and old revisions are dropped. Here ther
 brings both times up to date before each use of the store.
 
 When a test calls `advance(3600)`, the wall time jumps, and rows, delays and leases end. But that is no pause of the
-program, so the leases and claims that the program still holds do not age.
+program, so the leases and claims that the program still holds do not age. The log time does not jump either, because
+the store would then drop the history that watches need. It follows the real time, and we age the leases separately.
 
 This file also has what a test does to the store as a whole: `drain` waits for the consumers, and `clear`, `save` and
 `roll_back` give each test fresh data. A *record* is a key's value together with its revision, lease and deadline.
+
+Several methods read the keys of a queue. A *claim* is a consumer's hold on an item, which moves to a key of its own:
+
+    replicated/CLASS/INSTANCE/FIELD/NAME                        a ready item; its *queue* is the prefix before NAME
+    replicated/CLASS/INSTANCE/~queue/FIELD/claimed/TOKEN/NAME   a claimed item, which becomes ready at its deadline
 """
 
 from __future__ import annotations
@@ -39,7 +45,11 @@ _STEP_MS: Final = 10
 
 
 class Consumer(NamedTuple):
-    """A running consumer.  queue: the prefix of its ready items.  has_token: whether a claim's token is its own."""
+    """A running consumer.
+
+    queue: the prefix of its ready items. With `is_for_all_instances`, it serves that field in every instance.
+    has_token: tells whether the TOKEN in a claim's key is this consumer's.
+    """
 
     queue: str
     is_for_all_instances: bool
@@ -85,7 +95,7 @@ class MemoryStore:
         """The leases of the program's open `Lease` and `Lock` objects. They never age, and `clear` keeps their keys."""
         self.consumers: set[Consumer] = set()
         self.schedules: list[Callable[[KeyValueStore], int]] = []
-        """For each running schedule, a function that appends what is due, and returns its next due time in ms."""
+        """For each running schedule, a function that appends the due jobs, and returns its next due wall time in ms."""
 
     @contextmanager
     def access(self, ahead_ms: int = 0) -> Iterator[KeyValueStore]:
@@ -94,7 +104,8 @@ class MemoryStore:
             revision = self.store.revision
             try:
                 self._depth += 1
-                if self._depth == 1 or ahead_ms:  # Nothing expires in the midst of a method.
+                # An inner block leaves the clock alone, so that nothing expires in the midst of a replicated method.
+                if self._depth == 1 or ahead_ms:
                     self._catch_up(ahead_ms)
                 yield self.store
             finally:
@@ -104,7 +115,11 @@ class MemoryStore:
                         listener()
 
     def _catch_up(self, ahead_ms: int) -> None:
-        """Move the store's times by the real time since the last call, and by a jump, and do what is then due."""
+        """Move the store's times on, and do what is then due.
+
+        The log time moves by the real time since the last call. The wall time moves by `ahead_ms`, and also by the real
+        time if the store `is_in_real_time`.
+        """
         store, real_ms = self.store, _real_ms() - self._seen_ms
         self._seen_ms += real_ms
         passed_ms = ahead_ms + real_ms if self.is_in_real_time else ahead_ms
@@ -119,23 +134,25 @@ class MemoryStore:
             store.advance_wall(store.wall_ms)
         if real_ms or passed_ms:
             self._advance_log(real_ms, passed_ms)
-        # A large delete, the end of a large lease and an index's build take steps, which no test should wait for.
+        # `next_end_ms` is due for as long as the store has background work: a large delete, the end of a large lease,
+        # or the build of an index. A server spreads that over many steps, but no test should have to wait for them.
         while (end_ms := store.next_end_ms) is not None and end_ms <= store.time_ms:
             self._advance_log(_STEP_MS, 0)
         self._run_schedules()
 
     def _run_schedules(self) -> int:
-        """Returns the first of their next due times."""
+        """Have the schedules append the jobs that are due, and return the wall time at which the next one is."""
         return min((catch_up(self.store) for catch_up in self.schedules.copy()), default=maxsize)
 
     def _advance_log(self, by_ms: int, leases_by_ms: int) -> None:
         """Move the log time by `by_ms`, and age the leases that the program does not hold by `leases_by_ms`.
 
-        The two differ because the log time must not jump with the clock, which would cost watches their history.
+        A lease ends one TTL after its last renewal, so we control its age by moving that renewal. Adding `by_ms` to the
+        renewal cancels the move of the log time.
         """
         store, leases = self.store, self.store.keyspace.leases
         for lease in [*leases]:
-            if lease.ends_ms > store.time_ms:
+            if lease.ends_ms > store.time_ms:  # A lease that has ended stays in the table until its keys are removed.
                 # A held lease is renewed now. Any other one ages, because we move its last renewal into the past.
                 aged_renewal_ms = lease.ends_ms - lease.ttl_ms - leases_by_ms
                 renewed_ms = store.time_ms if lease.id in self.held_leases else aged_renewal_ms
@@ -164,7 +181,8 @@ class MemoryStore:
             if not consumer.is_for_all_instances:
                 yield consumer, consumer.queue
                 continue
-            # Find the instances of its class, by skipping from the first key of each to the next one.
+            # The queue is replicated/CLASS/INSTANCE/FIELD/. We find the instances of that class by skipping from the
+            # first key of each to the end of its prefix. `instance_of` gives that prefix, or b"" for any other key.
             root, name, _, field = consumer.queue.split("/", 3)
             start, end = prefix_span(key_bytes(f"{root}/{name}/"))
             while first := next(self.store.keyspace.pairs((start, end)), None):
@@ -174,7 +192,10 @@ class MemoryStore:
                     yield consumer, key_text(instance) + field
 
     def drain(self, ahead_ms: int, timeout_s: float) -> Iterator[float]:
-        """Go from deadline to deadline, whenever consumers have nothing left to do; yields the seconds to sleep."""
+        """Wait until the consumers are idle, and move the clock by `ahead_ms`; yields the seconds to sleep.
+
+        The clock moves only while they are idle, and only to the next deadline or schedule, which may give them work.
+        """
         end = real_monotonic() + timeout_s
         while True:
             with self.access() as store:
@@ -199,6 +220,7 @@ class MemoryStore:
         for _, queue in self._consumed_queues():
             if next(self.store.keyspace.pairs(prefix_span(key_bytes(queue))), None):
                 return queue
+        # No item is ready, but one may be running. We cut TOKEN/NAME off its key.
         return next((key_text(key).rsplit("/", 2)[0] for key, _ in self._held_claims()), "")
 
     def revision_of(self, key: str) -> int:
@@ -223,32 +245,38 @@ class MemoryStore:
             return SavedStore(store.wall_ms, records, leases)
 
     def roll_back(self, saved: SavedStore) -> None:
-        """Return to a saved state.  It does so by writes, so that consumers and watches can follow."""
+        """Return to a saved state. We write the differences, so that running consumers and watches can follow."""
         with self.access() as store:
             keys, present = store.keyspace, self._data()
             for key in sorted(present.keys() - saved.records.keys()):
                 keys.remove(keys.revision + 1, key)
-            store.advance_wall(saved.wall_ms)
+            store.advance_wall(saved.wall_ms)  # Despite its name, this can set the clock back.
             for saved_lease in saved.leases:
                 lease = keys.leases.get(saved_lease.id) or keys.leases.grant(
                     saved_lease.ttl_ms, store.time_ms, saved_lease.id
                 )
+                # We date the renewal back, so that the lease has as much time left as when it was saved.
                 keys.leases.renew(lease, store.time_ms + saved_lease.left_ms - saved_lease.ttl_ms)
             for key, record in saved.records.items():
                 if key not in present or _content(present[key]) != _content(record):
                     keys.put(keys.revision + 1, key, *_content(record))
 
     def _data(self) -> dict[bytes, bytes]:
+        """The records of all keys, except those of the locks and leases that the program holds."""
         pairs = self.store.keyspace.pairs(ALL_KEYS)
         return {key: record for key, record in pairs if lease_of(record) not in self.held_leases}
 
 
 def _save_as_ready(records: dict[bytes, bytes], claimed: bytes, record: bytes) -> None:
-    """Put a claimed job back into its queue, among saved records.
+    """Put a claimed job back into its queue, among saved records. The caller has removed the claim from them.
 
-    If a newer job with the same key is waiting, the claimed one is dropped, and the newer one is no longer blocked.
+    A job may have a *job key*, which allows only one waiting and one claimed job. A *locator* is the record that says
+    where those two are. For such a job there are three special cases:
+
+    - The job was cancelled, and no other one waits. It is dropped with its locator.
+    - A newer job waits, and replaces the claimed one, which is dropped.
+    - The newer job is *blocked*, which means that it waits for this claim to end. It becomes ready instead.
     """
-    # A job with a key has a *locator*, a row that says which job of that key is waiting, or that it was cancelled.
     item, queue = claimed, queue_of(key_text(claimed))
     locator = key_bytes(locator_key_of(key_text(claimed)))
     waiting, _, notes = Locator.decode(queue, value_of(records[locator])) if locator in records else Locator()
@@ -260,10 +288,11 @@ def _save_as_ready(records: dict[bytes, bytes], claimed: bytes, record: bytes) -
             return
         item = key_bytes(waiting)
         record = records.pop(item)
-    # This turns the key of a claimed or blocked job into its key in the queue.
+    # This cuts `~queue/`, the state and the token out of a claimed or blocked job's key, which leaves its ready key.
     ready = WAITING_KEY.sub(rb"\1\2", item, count=1)
     records[ready] = with_deadline(record, 0)
     if locator in records:
+        # The locator now names only the ready job. A record is a head with the revision, followed by the value.
         records[locator] = first_head(revision_of(record)) + (Locator(key_text(ready)).encode(queue) or b"")
 
 

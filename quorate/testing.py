@@ -84,6 +84,7 @@ class Servers:
             raise ValueError(f"a cluster needs at least 1 server, not {count!r}")
         self.addresses = _free_addresses(count)
         self._machine = machine
+        # `__enter__` sets these two. The thread runs all servers on one event loop, until `_end` is done.
         self._end: Future[None]
         self._thread: threading.Thread
 
@@ -104,8 +105,9 @@ class Servers:
         self._thread.join()
 
     def _run(self, ready: Future[None]) -> None:
+        """The thread's work. An error during the start goes to `ready`, so that `__enter__` raises it."""
         try:
-            # Not a TemporaryDirectory: a forked child would remove it at its end.
+            # A TemporaryDirectory would not do, because a forked child would remove it when that child exits.
             folder = Path(mkdtemp(prefix="quorate-"))
             try:
                 with asyncio.Runner(loop_factory=_RealTimeLoop) as runner:
@@ -136,16 +138,18 @@ class Servers:
 
         others = [other for other in self.addresses if other != address]
         return NodeConfig(
-            folder / address.rpartition(":")[2],
+            folder / address.rpartition(":")[2],  # Each data directory is named after its server's port.
             bind=address,
             http="off",
             peers=others,
+            # The servers found the cluster together. A server without peers founds it alone, and needs no number.
             bootstrap_expect=len(self.addresses) if others else 0,
             max_voters=max(len(self.addresses), VOTERS_MAX_DEFAULT),
         )
 
 
 def _free_addresses(count: int) -> list[str]:
+    """Addresses with ports that are free now. All sockets stay open until the end, so that no port is given twice."""
     with ExitStack() as held:
         probes = [held.enter_context(socket.socket()) for _ in range(count)]
         for probe in probes:

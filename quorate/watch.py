@@ -1,7 +1,8 @@
 """`Watch`, the changes of a key, or of all keys with a prefix, as an asynchronous iterator.
 
-It asks for the changes after the last revision that it has seen, and the request waits in the server until there are
-some (actors/gateway/data/watches.py).  So it goes on at any other server.
+A watch asks for the changes after the last revision that it has seen, and the request waits in the server until there
+are some, or until the server answers without any. The server keeps nothing between two requests, so if it dies, the
+watch simply asks another one.
 """
 
 from __future__ import annotations
@@ -78,10 +79,13 @@ class Watch:
                 # This comes before the `yield`, because the caller may leave the loop there, and continue later.
                 self.revision = revision
                 yield Update(revision, tuple(changes))
+            # No watched key has changed up to the answer's revision. We move on to it, because otherwise the watch of a
+            # quiet key would fall behind the history that the servers keep, and raise Compacted.
             self.revision = max(self.revision, answer.revision)
 
     async def _ask(self) -> Changes:
         """Wait for the next answer of a server, and keep trying through an outage until the client is closed."""
+        # The first attempt nearly always succeeds, so it does without the cost of setting up the retries.
         try:
             return await self._ask_once()
         except _TRANSIENT as error:
@@ -105,5 +109,8 @@ class Watch:
 
 
 def is_transient(error: BaseException) -> bool:
-    """Whether another attempt may succeed.  A refused key or a replaced cluster does not get better."""
+    """Whether another attempt may succeed.
+
+    TurnedAway, for a refused key, and ClusterReplaced are subclasses of transient errors, but do not get better.
+    """
     return isinstance(error, _TRANSIENT) and not isinstance(error, TurnedAway | ClusterReplaced)

@@ -1,5 +1,9 @@
 """Middleware for WSGI and ASGI that keeps each visitor's `Bookmark` in cookies.
 
+A bookmark's TEXT is a cluster's id and a revision, and lets a query read from the local server if that has reached the
+revision. Within a request, the bookmark is a *position*, which each call moves forward. A position is *in doubt* if the
+visitor may know of a later state than it names, as after a call that raised. Its next query is then linearizable.
+
 A browser keeps the cookie of the response that arrives last. With a single cookie, a slow response would therefore
 replace the bookmark of a later write. So there are three kinds of cookie:
 
@@ -7,13 +11,16 @@ replace the bookmark of a later write. So there are three kinds of cookie:
     quorate-NUMBER=TEXT      a write; its name is new, so no parallel response can replace it
     quorate-doubt=TOKEN      a random token for a write without such a cookie, or for a call that raised
 
-A request reads at the highest of these revisions. If the two tokens differ, its first query is linearizable, and its
-response then copies the token into the first cookie. A response deletes the cookies of earlier writes that its own
-request has brought, so a visitor usually has only one of them.
+A request reads at the highest of these revisions. If the two tokens differ, the request begins in doubt, and its
+response settles that by copying the token into the first cookie. A response deletes the cookies of earlier writes that
+its own request has brought, so a visitor usually has only one of them.
 
 Several clusters may share a domain, and so its cookies. A cluster therefore leaves the cookies of another cluster's
-writes alone, unless it sets a new token, which makes the next query of every cluster linearizable. It does that as
+writes alone, unless it sets a new token, which makes the next query of every cluster linearizable. It sets a token as
 soon as there are more than two such cookies, because a cluster that has been replaced never deletes its own.
+
+`_Visit` reads and writes the cookies. The two middlewares run the application inside a *block* (`BookmarkScope`), in
+which its calls find the position. Once `block.is_open` is false, queries ignore the bookmark, and are linearizable.
 
 The application never sees these cookies, because caches such as Django's use the Cookie header as a key.
 """
@@ -64,22 +71,24 @@ class _Visit:
         self._header = header
         cookies = dict(_COOKIE.findall(header))
         self._seen, self._token = cookies.pop(_SEEN, ""), cookies.pop(_DOUBT, "")[:16]
-        """The value of the first cookie, and the token in the cookie of doubts."""
+        """The value of the cookie `quorate`, and that of `quorate-doubt`."""
         self._writes = {name: _parse(text) for name, text in cookies.items()}
-        """The cluster and the revision of each write, by the name of its cookie."""
+        """The cluster and the revision of each write, by the name of its cookie. An invalid one has ("", 0)."""
         text, _, settled_token = self._seen.partition("~")
-        # Without a cluster, the position is in doubt.
+        # If the tokens differ, we give the position no cluster, which puts it in doubt.
         cluster, revision = _parse(text) if settled_token == self._token else ("", 0)
         for written_to, written_at in self._writes.values():
             if written_to == cluster and written_at > revision:
                 revision = written_at
+        # An *unscoped* write is one that this process makes outside any block. It may be this request's own, because a
+        # thread pool does not pass the block on. So a request that may write treats all such writes as its own.
         self.position = RequestPosition(cluster, revision, covers_unscoped=method not in ("GET", "HEAD"))
 
     def cookies(self, headers: Iterable[tuple[str, str]]) -> list[str]:
         """The values of the Set-Cookie headers for a response with these headers."""
         position = self.position
         position.cover_unscoped_writes()
-        if not position.was_used:
+        if not position.was_used:  # The request has made no call.
             return []
         text, new = position.text(), {}
         seen = f"{text}~{self._token}"
@@ -88,27 +97,30 @@ class _Visit:
         cluster, revision = _parse(text)
         # These are the cookies that this response may delete: this cluster's writes, and those that are invalid.
         replaced = {name: write for name, write in self._writes.items() if write[0] in (cluster, "")}
-        # An unscoped write was made in this process outside any block, perhaps by this request's thread pool.
         has_written = position.may_have_written or position.has_unscoped_writes
-        # The text is empty while the position is in doubt.
+        # We need a new token if the position is in doubt, which makes its text empty, or if other clusters have left
+        # too many cookies.
         needs_doubt = not text or len(self._writes) - len(replaced) > _FOREIGN_WRITES_MAX
         if not (needs_doubt or has_written):
             # The request has only read. The cookie of the latest write stays, because a slower response may still
-            # replace the first cookie. A write beyond the position is false, so it goes.
+            # replace the first cookie. A cookie with a revision beyond our position cannot be true, so it is deleted.
             valid = {name: write for name, write in replaced.items() if (cluster, 0) <= write <= (cluster, revision)}
             kept = max(valid, key=valid.__getitem__, default="")
         elif not (needs_doubt or position.has_written_elsewhere or hash(self._header) in _recent_writers):
+            # The request has written, only to this cluster, and no parallel request has been given a cookie yet.
             _recent_writers.append(hash(self._header))
             # The write gets a cookie. Two clusters may have the same revision, so its name depends on the cluster too.
             kept = f"{_SEEN}-{revision ^ crc32(cluster.encode())}"
             new[kept] = text
         else:
-            # A new token makes the next query linearizable, so the cookies of all writes can go.
+            # We are in doubt, or no cookie can record the write. A new token makes the next query linearizable, so the
+            # cookies of all writes can go.
             kept, replaced = _DOUBT, self._writes
             new[kept] = secrets.token_hex(8)
         deleted = [f"{name}=; Path=/; Max-Age=0" for name in replaced if name != kept]
         if (new or deleted) and not has_written and _is_for_shared_caches(headers):
-            return []  # A shared cache such as nginx does not keep a response that sets a cookie.
+            # A shared cache such as nginx does not keep a response that sets a cookie. Only a write is worth that.
+            return []
         added = [f"{name}={value}; Path=/; HttpOnly; SameSite=Lax" for name, value in new.items()]
         return added + deleted[:_DELETIONS_MAX]
 
@@ -129,13 +141,14 @@ def _is_for_shared_caches(headers: Iterable[tuple[str, str]]) -> bool:
     if "no-cache" in directives:
         return False
     if "max-age" in directives:
-        return directives["max-age"].strip().lstrip("0").isdigit()
+        return directives["max-age"].strip().lstrip("0").isdigit()  # This is true for a number above zero.
     expires = parsedate_tz(values.get("expires", ""))
+    # The first field is the year, and `mktime_tz` raises for one above 9999.
     return expires is not None and expires[0] <= 9999 and mktime_tz(expires) > time()
 
 
 def _is_covered() -> bool:
-    """Whether this middleware also wraps an outer application, which has taken the request's cookies already."""
+    """Whether an outer instance of this middleware already handles the request, and has taken its cookies."""
     block = BLOCK.get()
     return bool(block and block.is_open and isinstance(block.position, RequestPosition))
 
@@ -169,6 +182,7 @@ class WSGIBookmarks:
         try:
             body = self._app(environ, response.start)
             if not response.has_started:
+                # The application is a generator. We run it up to its first chunk now, while the block is open.
                 body = _BegunBody(body)
         finally:
             block.end()
@@ -180,15 +194,18 @@ class _Response:
     """Holds a response's headers back, because an application may make calls after `start_response`."""
 
     has_started = False
+    """Whether the application has called `start`, which it takes for the server's `start_response`."""
     _write: Callable[[bytes], object] | None = None
+    """What the server's `start_response` has returned, for applications that write their body by calls."""
     _is_sent = False
+    """Whether it is too late to add cookies. From then on, `start` passes its calls on to the server."""
 
     def __init__(self, visit: _Visit, block: BookmarkScope, start_response: StartResponse) -> None:
         self._visit, self._block, self._start_response = visit, block, start_response
 
     def start(self, status: str, headers: list[tuple[str, str]], exc_info: Any = None) -> Callable[[bytes], object]:
         self.has_started, self._status, self._headers = True, status, headers
-        # A call after the headers have gone reports an error, which the server has to handle.
+        # WSGI allows a call after the headers have gone only to report an error, which the server has to handle.
         return self._start_response(status, headers, exc_info) if self._is_sent else self.write
 
     def write(self, data: bytes) -> None:
@@ -206,7 +223,7 @@ class _Response:
 
 
 class _BegunBody:
-    """The body of an application that is a generator, which does its work when it is asked for the first chunk."""
+    """A generator's body whose first chunk has been taken already, because such an application works only then."""
 
     def __init__(self, body: Iterable[bytes]) -> None:
         self.close: Callable[[], None] = getattr(body, "close", lambda: None)
@@ -239,7 +256,7 @@ class ASGIBookmarks:
 
         async def send_with_cookies(message: MutableMapping[str, Any]) -> None:
             if message["type"] == "http.response.start":
-                block.is_open = False
+                block.is_open = False  # The cookies cannot record any later call.
                 headers = [*message.get("headers", ())]
                 texts = ((name.decode("latin-1"), value.decode("latin-1")) for name, value in headers)
                 cookies = [(b"set-cookie", cookie.encode()) for cookie in visit.cookies(texts)]
@@ -255,7 +272,7 @@ class ASGIBookmarks:
                 scope["headers"].append((b"cookie", others.encode("latin-1")))
         visit = _Visit(header, scope.get("method", "GET"))
         block = BookmarkScope(visit.position)
-        block.is_open = scope["type"] == "http"
+        block.is_open = scope["type"] == "http"  # A websocket never learns of the visitor's later cookies.
         try:
             await self._app(scope, receive, send_with_cookies)
         finally:

@@ -1,13 +1,15 @@
 """`hosted` under `quorate run`: a *guest* uses the server that `run` keeps, and never starts or stops one.
 
-`run` calls `announce`, which describes its server as JSON. That goes into the variable QUORATE_RUN for the application,
-and into a note in the data directory for other processes of the host (folder.py). `hosted` calls `find_run`, which
-looks for either.
+`run` calls `announce`, which describes its server as JSON. The application that `run` starts gets that text in the
+variable QUORATE_RUN. A process *beside* `run`, such as one of `docker exec`, lacks the variable, and finds the same
+text in a *note*, which is a small file in the data directory. `hosted` calls `find_run`, which looks for either.
 
-A guest's own settings have no effect on the server. So it is refused if it was given a setting that `run` lacks, or if
-it asks for a *protection* that the server does not have, such as a key, TLS or backups (protections.py).
+A guest's own settings have no effect on the server. So the guest is refused if it was given a setting that `run` lacks,
+or if it asks for a *protection* that the server does not have, such as a key, TLS or backups.
 
-A guest keeps no thread and no open file, so a fork changes nothing for it.
+A guest learns the server's state by testing three file locks: `run` holds RUN for as long as it lives, and its server
+holds SERVING once it answers, and READY while it is healthy. A guest keeps no thread and no open file, so a fork
+changes nothing for it.
 """
 
 from __future__ import annotations
@@ -44,8 +46,8 @@ _PASS_TO_RUN: Final = "Pass them to `run` instead, as options, as QUORATE_… va
 def announce(config: NodeConfig, given: list[str]) -> tuple[int, dict[str, str]]:
     """Claim the data directory for `run`.  Raises QuorateError.
 
-    given: the settings that `run` has from an option, a variable or a file.
-    Returns the descriptor that has the claim, and the variables for the application.
+    given: the names of the settings that `run` has from an option, a variable or a file, and not by default.
+    Returns the descriptor that holds the lock RUN, which must stay open, and the variables for the application.
     """
     data_dir = config.data_dir.absolute()
     folder = Folder(data_dir)
@@ -70,7 +72,7 @@ def announce(config: NodeConfig, given: list[str]) -> tuple[int, dict[str, str]]
         variables[environment("--key")] = f"env:{name}"
     elif key_file and os.path.isfile(key_file):  # A pipe cannot be read twice.
         variables[environment("--key")] = key_file
-    # `hosted()` reads this file too, perhaps after the application has changed its directory.
+    # `hosted()` reads the configuration file too, perhaps after the application has changed its directory.
     if config_file := os.environ.get(environment("--config")):
         variables[environment("--config")] = str(Path(config_file).absolute())
     return locks.descriptor, variables
@@ -93,6 +95,7 @@ def find_run(own: NodeConfig | str | PathLike[str] | None) -> Guest | None:
     try:
         settings = json.loads(note)
         given = set(settings.pop("given"))
+        # The note has values only for the settings that a client needs. Of the others, `given` has just the names.
         served = evolve(DEFAULTS, **settings)
     except (ValueError, TypeError, KeyError, AttributeError):
         raise ConfigError(
@@ -100,6 +103,7 @@ def find_run(own: NodeConfig | str | PathLike[str] | None) -> Guest | None:
         ) from None
     if own is not None:
         # A `NodeConfig` is compared as the program has written it, without the environment's variables.
+        # We leave out the checks for a server's start here and below, because a guest starts none.
         config = own if isinstance(own, NodeConfig) else read_settings(own, warns=False, checks=False)
         # The program may name the directory that `run` uses by default. That is not a setting which `run` lacks.
         if os.path.realpath(config.data_dir) == os.path.realpath(served.data_dir):
@@ -115,9 +119,10 @@ def _note_beside(own: NodeConfig | str | PathLike[str] | None) -> str:
     folder = Folder(data_dir)
     if _is_taken(folder, HostLock.RUN):
         return folder.read(RUN)
+    # An empty QUORATE_RUN asks for a server of its own, and an absolute directory leaves no doubt about where to look.
     if VARIABLE not in os.environ and not data_dir.is_absolute():
-        # In a container, `run` is usually process 1, and has restarted itself with the variable in its environment. We
-        # look there, because it may have its directory from an option, or from another working directory.
+        # In a container, `run` is usually process 1, and has restarted itself with the variable in its environment.
+        # We read that, because `run` may have its data directory from an option, or from another working directory.
         return container_variable(VARIABLE)
     return ""
 
@@ -142,9 +147,10 @@ def _is_taken(folder: Folder, lock: HostLock) -> bool:
 
 
 class Guest:
-    """This process's use of the server of `run`.  `config` says where that is, and has its key.
+    """This process's use of the server of `run`. `hosted` calls the same methods on it as on a `HostingWorker`.
 
-    own: the settings of this process, whose variables `run` may not have.
+    config: has the server's data directory, address and key, and defaults for all other settings.
+    own: the settings of this process, including those from variables that `run` may not have.
     """
 
     def __init__(self, config: NodeConfig, own: NodeConfig) -> None:
@@ -162,6 +168,7 @@ class Guest:
 
     def join(self) -> Iterator[float]:
         """Wait until the server answers; yields the seconds to sleep.  Raises QuorateError."""
+        # `_is_taken` hides errors, so without this test a lock file that we may not open would look like a dead `run`.
         try:
             self._folder.open_locks(creates=False).close()
         except OSError as error:

@@ -29,8 +29,10 @@ def store_of_tests() -> MemoryStore | None:
     """The store of this process if it runs Django's tests or has asked for isolation, else None."""
     if _is_test_command():
         return _store_under_unittest()
-    # A script may call Django's runner by itself. That has set up its environment before it imports the tests.
+    # Django's test environment keeps `saved_data` for as long as it is set up. That also reveals a script which calls
+    # Django's runner by itself, because the runner sets the environment up before it imports the tests.
     has_runner = hasattr(getattr(sys.modules.get("django.test.utils"), "_TestState", None), "saved_data")
+    # Each of these three asks for isolation. If pytest is running, it is the one that tells us when a test begins.
     if (has_runner or "quorate.pytest_plugin" in sys.modules or _has_pytest_django()) and join_pytest():
         return store_under_pytest()
     return _store_under_unittest() if has_runner else None
@@ -50,7 +52,8 @@ def _is_test_command() -> bool:
     if "django.core.management" not in sys.modules or sys.argv[1:2] != ["test"]:
         return False
     is_manager = os.path.basename(sys.argv[0]) in ("manage.py", "django-admin")
-    # A spawned worker of `--parallel` has only the runner.
+    # Another script counts only if it has called Django's commands. A spawned worker of `--parallel` has no such call
+    # on its stack, but has imported the runner.
     return is_manager or _is_called_by("django.core.management") or "django.test.runner" in sys.modules
 
 
@@ -75,7 +78,8 @@ def _class_in_set_up() -> Any:
     for frame, _ in walk_stack(currentframe()):
         is_set_up = frame.f_code.co_name in ("setUpClass", "setUpTestData")
         if is_set_up and hasattr(case := frame.f_locals.get("cls"), "setUpTestData"):
-            # pytest-django's fixture `db` sets up such a class in the midst of a test's fixtures.
+            # pytest-django's fixture `db` sets up a class of its own among a test's fixtures. If that counted, we would
+            # clear what the earlier fixtures have written.
             return None if case.__module__.startswith("pytest_django.") else case
     return None
 
@@ -89,8 +93,8 @@ def _store_under_unittest() -> MemoryStore:
 
     @wraps(run)
     def run_on_fresh_store(test: TestCase, result: Any = None) -> Any:
-        # A class without `cls_atomics` has a database without transactions. Django has then just called `setUpTestData`
-        # for this test alone, so we keep that data, and clear it after the test.
+        # Django sets `cls_atomics` on a class if its database has transactions. Without them, Django calls
+        # `setUpTestData` anew just before each test, so we keep that data now, and clear it after the test.
         if hasattr(test, "setUpTestData") and not hasattr(test, "cls_atomics") and memory.is_class_in_set_up:
             test.addCleanup(memory.clear)
         else:
@@ -141,6 +145,7 @@ class _TestStore(MemoryStore):
             self.clear()
 
     def _notice_class(self) -> None:
+        """If this thread is setting up a class of Django's tests, empty the store for that class's data."""
         if case := _class_in_set_up():
             with self.access():
                 self.clear()
@@ -153,11 +158,14 @@ class _TestStore(MemoryStore):
 
 
 class _PytestStore(_TestStore):
+    """The store under pytest, whose hooks call `begin_test`."""
+
     def _catch_up(self, ahead_ms: int) -> None:
         """`MemoryStore` calls this before each use of the store."""
         from quorate.hosting.pytest_hooks import HOOKS
 
-        # A process may call `pytest.main` again. That imports nothing anew, so the store must join that run itself.
+        # A process may call `pytest.main` a second time. No module is imported anew then, so nothing else would add our
+        # hooks to the new run. They have missed the start of the present test, so we make up for that.
         if not HOOKS.is_running and HOOKS.join():
             self.begin_test()
         super()._catch_up(ahead_ms)

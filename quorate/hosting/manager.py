@@ -1,9 +1,12 @@
 """A worker's manager: the parent process that replaces it, such as gunicorn's master or a reloader.
 
-The last worker has to know why it ends.  If it is being replaced, the server must stay.  If the program ends, the
-worker must wait for the server to stop, since the end of a container's main process kills all others.  Neither WSGI nor
-ASGI gives the reason, so it is read from what gunicorn and uvicorn do.  Under any other manager the server stops when
-the manager has ended.
+A *worker* is a process that uses `hosted()`, and the last worker has to know why it ends. If it is being replaced, the
+server must stay. If the program ends, the worker must wait for the server to stop, since the end of a container's main
+process kills all others. Neither WSGI nor ASGI gives the reason, so `ProcessManager.is_stopping` infers it from what
+gunicorn and uvicorn do. Under any other manager, the server stops when the manager has ended.
+
+`GunicornWorker` solves a second problem. gunicorn halts the whole program if a worker fails to boot, but a worker that
+has failed only because the cluster was being restored from its backups should be replaced instead.
 """
 
 from __future__ import annotations
@@ -33,29 +36,33 @@ class ProcessManager:
         """The listening sockets that this process shares with its manager."""
 
     def is_stopping(self) -> bool:
-        """Whether it is known to end its workers for good."""
+        """Whether the manager is known to be ending its workers for good."""
         # gunicorn's master closes its listening sockets before it stops the workers.
         if self._listeners - sockets_of(self._pid):
             return True
-        # Only uvicorn's own manager starts its workers with `multiprocessing`.
+        # The rest is for uvicorn's own manager, which starts its workers with `multiprocessing`. It must not apply to
+        # gunicorn's UvicornWorker, which has a server of uvicorn too, but is signalled for a mere reload as well.
         if multiprocessing.parent_process() is None:
-            return False  # gunicorn's UvicornWorker has uvicorn's settings too, and is signalled at a reload.
+            return False
         # uvicorn's handler for SIGTERM is a method of its server. At the end, uvicorn signals its workers, which sets
         # `should_exit`. A worker that has only reached its limit of requests ends without that flag.
         server = getattr(signal.getsignal(signal.SIGTERM), "__self__", None)
         config = getattr(server, "config", None)
+        # With `reload`, the parent is a reloader, which signals its worker in order to replace it.
         has_workers = getattr(config, "workers", 1) > 1 and not getattr(config, "reload", False)
         return has_workers and getattr(server, "should_exit", False) is True
 
 
 def find_manager() -> ProcessManager | None:
     """The manager of this process; None if this is the main process of its program."""
-    if is_uwsgi_master() and sys.modules["uwsgi"].masterpid():
-        return ProcessManager(os.getpid())  # A reload starts the program anew in this same process.
+    if is_uwsgi_master() and sys.modules["uwsgi"].masterpid():  # The id is 0 without --master.
+        # uWSGI's master is its own manager, because a reload starts the program anew in this same process.
+        return ProcessManager(os.getpid())
     parent = os.getppid()
     is_spawned = multiprocessing.parent_process() is not None or any(map(os.environ.get, _RELOADERS))
     with suppress(OSError):
-        # A daemon is forked too, but has left the session of its parent.
+        # `is_forked` means forked without a later exec, as gunicorn's workers are. A daemon is forked in that way too,
+        # but has left the session of its parent, which will not replace it.
         if is_spawned or (is_forked() and os.getsid(parent) == os.getsid(0)):
             return ProcessManager(parent)
     return None
@@ -71,7 +78,8 @@ class GunicornWorker:
         """At the process's exit: whether this worker ends without having been asked to, and before it has served.
 
         gunicorn clears `alive` when it asks a worker to end. Its flag `booted` is not enough, because an ASGI lifespan
-        runs after that is set. So the worker has served only if the server `is_ready` too.
+        runs after that is set. So the worker has served only if Quorate's server `is_ready` too. A child that the
+        worker has forked runs the same exit handlers, which is why we compare the process ids.
         """
         worker = self._worker
         return bool(worker.pid == os.getpid() and worker.alive and not (worker.booted and is_ready))

@@ -1,13 +1,16 @@
 """Keeps a host's access control, encryption and backups from depending on which process starts its server.
 
-A *protection* is an option such as --key, --tls-cert or --backup-to. PROTECTIONS maps their names to the fields of
-`NodeConfig`. Any process may start the server with its own settings, so a script that lacks QUORATE_BACKUP_TO would
-silently turn the backups off. To prevent that, the data directory has a note of the protections with which it was last
-served, and a start without one of them is refused unless --turn-off names it.
+A *protection* is an option such as --key, --tls-cert or --backup-to. Any process may start the server with its own
+settings, so a script that lacks QUORATE_BACKUP_TO would silently turn the backups off. To prevent that, the data
+directory has a *note*, a small file, with the protections with which it was last served. `refuse_dropping` refuses a
+start without one of them, unless --turn-off names it. `refuse_lacking` covers the opposite case, in which a process
+asks for a protection, but joins a running server that does not have it.
 
 The note has only the names of the protections, and not their values. So it gives away no secret, and cannot make a copy
-of the directory write to the original's backup target. It also records the directory's path and inode, so that it does
-not count in a copy.
+of the directory write to the original's backup target. It also records the path and the inode of its folder, and is
+ignored if both differ, as they do in a copy.
+
+PROTECTIONS maps the name of each protection to its field of `NodeConfig`, and `config.protections` names those in use.
 """
 
 from __future__ import annotations
@@ -23,7 +26,10 @@ from quorate.settings.environment import environment
 
 
 def note_protections(config: NodeConfig) -> None:
-    """Remember the protections of a server that has started, if its data directory is an application's."""
+    """Remember the protections of a server that has started. This does nothing in a directory without `hosted/`.
+
+    Only `hosted()` and `quorate run` make that folder, so a plain server's directory gets no note.
+    """
     _write(Folder(config.data_dir), config.protections)
 
 
@@ -33,7 +39,8 @@ def last_protections(config: NodeConfig) -> list[str] | None:
     with suppress(ValueError, KeyError, TypeError, OSError):
         note = json.loads(folder.read(PROTECTED))
         path, inode = _place_of(folder)
-        # Another container may mount the directory at another path, and a share may change its inodes.
+        # One match is enough, because another container may mount the directory at another path, and a network share
+        # may change its inodes.
         if note["path"] == path or note["inode"] == inode:
             return [name for name in PROTECTIONS if name in note["protections"]]
     return None
@@ -45,7 +52,8 @@ def refuse_dropping(config: NodeConfig) -> None:
     if last is None:
         folder = Folder(config.data_dir)
         last = _protections_in_settings(folder)
-        _write(folder, last)  # A start that fails writes the settings too, so they must not be read again.
+        # We save the result now, because this start will overwrite the note of the settings even if it then fails.
+        _write(folder, last)
     if dropped := [name for name in last if name not in (*config.protections, *config.turn_off)]:
         raise ConfigError(
             f"{config.data_dir} was last served with {_variables(dropped)}, which this process lacks, so it may not "
@@ -61,7 +69,7 @@ def refuse_lacking(config: NodeConfig, provided: Collection[str], advice: str) -
 
 
 def _protections_in_settings(folder: Folder) -> list[str]:
-    """A directory of 0.11.0 has only the note with the settings of its last server."""
+    """The protections in the note with the last server's settings, which is all that a directory of 0.11.0 has."""
     with suppress(ValueError, KeyError, TypeError):
         settings = json.loads(folder.read(SETTINGS))
         if settings["data_dir"] == os.path.realpath(folder.path.parent):
@@ -73,7 +81,7 @@ def _write(folder: Folder, protections: Iterable[str]) -> None:
     with suppress(OSError):
         path, inode = _place_of(folder)
         text = json.dumps({"path": path, "inode": inode, "protections": [*protections]})
-        if text != folder.read(PROTECTED):  # A write to a full disk would empty the note.
+        if text != folder.read(PROTECTED):  # On a full disk, a needless write would leave the note empty.
             folder.write(PROTECTED, text)
 
 

@@ -3,7 +3,7 @@
 Such a program normally dies at once. Its server notices that, and hands its leadership over before it stops. There are
 two cases in which we set a handler, which then lets the signal end the program as it would have:
 
-- While consumers run, the program first waits for their jobs (`delay_sigterm`).
+- While consumers of a queue run, the program first waits for their jobs (`delay_sigterm`).
 - In a container, the server would die together with the program, and process 1 does not even get a signal that it has
   no handler for. So there the handler first stops the server (`call_at_sigterm`).
 """
@@ -25,12 +25,13 @@ _must_wait: list[Callable[[], bool]] = []
 
 
 def delay_sigterm(must_wait: Callable[[], bool]) -> None:
-    """Have SIGTERM ask before it ends a program that has no handler.  If it must wait, the caller sends it again later.
+    """Have SIGTERM call `must_wait` before it ends a program that has no handler.
 
-    The handler itself cannot wait: it may have interrupted the event loop, or code that holds a lock.
+    If `must_wait` returns True, the program goes on, and our caller has to send the signal again when it is done. The
+    handler itself cannot wait, because it may have interrupted the event loop, or code that holds a lock.
     """
     _must_wait[:] = [must_wait]
-    # uWSGI sets its own handlers after it has loaded the program.
+    # uWSGI sets its own handlers after it has loaded the program, so the default that we see here would not last.
     if not IS_WINDOWS and "uwsgi" not in sys.modules and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
         with suppress(ValueError):  # Only the main thread may.
             signal.signal(signal.SIGTERM, _on_sigterm)
@@ -68,20 +69,22 @@ def forget_at_sigterm(action: Callable[[], None]) -> None:
 
 
 def _would_kill_server() -> bool:
-    """Whether this is a container's program that has no handler for SIGTERM, other than ours."""
+    """Whether SIGTERM must stop the server first: in a container without a handler, or wherever ours is in place."""
     # That module needs POSIX, and consumers use this one on Windows too.
     from transport.system.processes import is_unhandled_in_container
 
     if "uwsgi" in sys.modules:  # It sets its handlers after it has loaded the program.
         return False
     if signal.getsignal(signal.SIGTERM) is _on_sigterm:
+        # `delay_sigterm` has set our handler, which the test below would take for one of the program.
         return True
     return is_unhandled_in_container(signal.SIGTERM)
 
 
 def _on_sigterm(number: int, _frame: object) -> None:
     if signal.getsignal(signal.SIGTERM) is not _on_sigterm:
-        return  # A later handler of the program calls the one before it, and does not expect that to end the process.
+        # A later handler of the program is calling us as its predecessor, and does not expect us to end the process.
+        return
     if any(must_wait() for must_wait in _must_wait):
         return
     # A second signal must not interrupt the actions.

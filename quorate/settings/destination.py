@@ -2,8 +2,12 @@
 
 Every client and command imports this module, so it imports a server's settings only when it needs them.
 
-A client uses QUORATE_ADDRESS and the key's variables. A process with QUORATE_CLIENT_ONLY has the settings of a server
-without running one, so it takes the key from those, and can fall back to their peers.
+An ordinary client uses QUORATE_ADDRESS, and QUORATE_KEY or QUORATE_KEY_TEXT. A process with QUORATE_CLIENT_ONLY has the
+settings of a server without running one. It takes its key and its cluster's name from those settings, and connects to
+their peers if QUORATE_ADDRESS is not set.
+
+`spelling.variable` reads a variable without the blanks, quotes and comments that env files leave around a value, and
+returns None if the variable has no value.
 """
 
 from __future__ import annotations
@@ -47,10 +51,11 @@ def given_addresses() -> tuple[str, ...]:
 
 
 def from_environment(*, needs_key: bool) -> Destination:
-    """The destination of `Client()`.  Raises ConfigError."""
+    """The destination of `Client()`. Raises ConfigError. needs_key: False if the program has passed a key itself."""
     if is_client_only():
         from quorate.settings.server_options import read_settings
 
+        # These are the settings from the environment, without the warnings and checks that concern a server's start.
         return of_client_only(read_settings(None, warns=False, checks=False))
     key_file = spelling.key_file() if needs_key else None
     name = spelling.variable("QUORATE_CLUSTER_NAME", spelling.plain)
@@ -82,6 +87,6 @@ def _cluster_named(name: str) -> MeantCluster:
 def _anchored(key_file: Path | None) -> Path | None:
     """Make the path of a key file absolute, because a child or the reader of a pickle may be in another directory.
 
-    A path that stands for an environment variable stays as it is.
+    A name of the form `env:NAME`, which says that the key is in that variable, stays as it is.
     """
     return key_file.absolute() if key_file and not variable_of(key_file) else key_file

@@ -1,7 +1,7 @@
 """The logging of a server's process: lines of text, or one JSON object per line, on stderr.
 
-With JSON every line is an object, so that a program can read them all: errors of the command line, uncaught exceptions
-and Python's warnings, too.  A program that runs a `Node` sets up logging itself.
+With JSON every line is an object, so that a program can read them all. That includes errors of the command line,
+uncaught exceptions and Python's warnings. A program that runs a `Node` does not use this, and sets up logging itself.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from transport.telemetry.logs import ForeignRules, StderrHandler, logger
 from transport.util.text import escaped_lines
 
 LEVELS: Final = tuple(NUMBERS)
+"""The names of the log levels, as --log-level takes them."""
 FORMATS: Final = ("text", "json")
 
 _log = logger("quorate.start")
@@ -35,7 +36,7 @@ class JsonFormatter(logging.Formatter):
 class TextFormatter(logging.Formatter):
     """One line of text.  Line ends in names and values are escaped, so they cannot forge a line.
 
-    has_date: for lines that are kept.  On a terminal it is today.
+    has_date: whether the time includes the date. A stored log needs it, but on a terminal it would only say today.
     """
 
     def __init__(self, *, has_date: bool = False) -> None:
@@ -52,22 +53,24 @@ class TextFormatter(logging.Formatter):
 
 
 def configure_logs(level: str, form: str) -> None:
-    """Log Quorate's own messages from `level` on, and other libraries' warnings.  No output blocks from now on."""
-    # From now on a thread writes stdout and stderr, so that a full pipe cannot stall the server.
+    """Log Quorate's own messages from `level` on, and other libraries' warnings. `form` is one of FORMATS."""
+    # From now on, writes to stdout and stderr go into the queues STDOUT and STDERR, and a thread passes them on. So a
+    # full pipe cannot stall the server.
     spool_streams()
     handler = StderrHandler()
     if form == "json":
         handler.setFormatter(JsonFormatter())
     else:
         handler.setFormatter(TextFormatter(has_date=sys.stderr is None or not sys.stderr.isatty()))
-    # The streams write their own warnings, such as about dropped lines, and those must have the log's format too.
+    # The queues write their own warnings, such as about dropped lines, and those must have the log's format too.
     STDOUT.format_warning = STDERR.format_warning = lambda message: handler.format(
         _log.makeRecord(_log.name, logging.WARNING, "", 0, message, (), None)
     )
     STDOUT.on_error = lambda error: _log.warning("cannot print to stdout: %s", error.strerror)
+    # This limits the rate of other libraries' lines, and takes possible secrets out. Quorate's loggers do so already.
     handler.addFilter(ForeignRules())
     logging.basicConfig(level=logging.WARNING, handlers=[handler], force=True)
-    logging.getLogger(ROOT).setLevel(level.upper())
+    logging.getLogger(ROOT).setLevel(level.upper())  # ROOT is the logger "quorate", and not Python's root logger.
     logging.captureWarnings(capture=True)
     sys.excepthook = _log_uncaught
     threading.excepthook = lambda args: _log_uncaught(args.exc_type, args.exc_value)

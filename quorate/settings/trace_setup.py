@@ -1,7 +1,8 @@
-"""The traces of a server's process: OpenTelemetry's SDK, set up by its own variables.
+"""Exports the traces of a server's process with OpenTelemetry's SDK, as the standard OTEL_* variables say.
 
-Platforms set these variables for all their programs.  So a server that cannot trace says so, and runs without.  A
-program with a `Node` sets up tracing itself.
+Platforms set these variables for all their programs, so they may not be meant for us. A server that cannot trace
+therefore only warns, and runs without traces. The variables may contain secrets, which the SDK would log if they are
+malformed, so we check the headers and the endpoint first. A program with a `Node` sets up tracing itself.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ FLUSH_S: Final = 0.5
 """How long the end of the process waits for the collector.  The SDK would wait for half a minute."""
 
 _OTLP: Final = {"http/protobuf": "otlp_proto_http", "grpc": "otlp_proto_grpc"}
+"""For each value of OTEL_EXPORTER_OTLP_PROTOCOL, the name of the entry point that provides its exporter."""
 
 _log = logger("quorate.start")
 
@@ -34,10 +36,12 @@ def exported_traces() -> Iterator[None]:
 
 
 def _configure(at_end: ExitStack) -> None:
+    # This is a list of exporters with commas between them. Without one, an endpoint alone asks for OTLP.
     wanted = (os.getenv("OTEL_TRACES_EXPORTER") or ("otlp" if _otlp("ENDPOINT") else "none")).lower()
     if wanted == "none" or os.getenv("OTEL_SDK_DISABLED", "").lower() == "true":
         return
-    # We check the headers first, because the exporter's HTTP client would log an invalid one, with its secret.
+    # We check the headers first, because the exporter's HTTP client would log an invalid one, with its secret. A header
+    # may contain only tabs and the printable characters of Latin-1.
     if any(re.search(r"[^\t -~\xa0-\xff]", unquote(header).strip()) for header in (_otlp("HEADERS") or "").split(",")):
         _log.warning(
             "no traces: OTEL_EXPORTER_OTLP_HEADERS contains a character that is not allowed in a header, such as a "
@@ -60,7 +64,7 @@ def _configure(at_end: ExitStack) -> None:
             "no traces: OpenTelemetry is missing; add the extra otel "
             "(pip install opentelemetry-exporter-otlp-proto-http opentelemetry-sdk)"
         )
-    except KeyError as error:
+    except KeyError as error:  # No entry point has that name.
         _log.warning(
             "no traces: the exporter %s is not installed. The extra otel provides only OTLP over http/protobuf", error
         )
@@ -75,7 +79,7 @@ def _configure(at_end: ExitStack) -> None:
 def _is_http_url(text: str) -> bool:
     try:
         url = urlsplit(text.lstrip())
-        has_address = bool(url.hostname) and url.port != 0
+        has_address = bool(url.hostname) and url.port != 0  # Reading `port` raises ValueError if it is no number.
     except ValueError:
         return False
     # A slash or a backslash in the password ends the address early, and the rest would be logged as the path.
@@ -98,6 +102,8 @@ def _export(exporters: list[str]) -> Callable[[], object]:
     from opentelemetry.trace import set_tracer_provider
 
     own = Resource.create({"service.name": "quorate", "service.version": __version__})
+    # The merge lets variables such as OTEL_SERVICE_NAME win over our names. The SDK's own exit hook stays off, because
+    # `_flush` does that work with a time limit.
     provider = TracerProvider(resource=own.merge(OTELResourceDetector().detect()), shutdown_on_exit=False)
     for name in exporters:
         exporter = entry_points(group="opentelemetry_traces_exporter")[name].load()

@@ -1,10 +1,14 @@
 """How a bucket is reached: its endpoint, its credentials, and error texts without them.
 
-The bucket's own credentials are in the QUORATE_BUCKET_* variables.  Without those, obstore finds the application's: in
-the AWS_* or GOOGLE_* variables, or by the role of the task or the machine.  The two are never combined.
+obstore is the library that talks to S3 and Google. `connect` makes its client, and `explain` turns its errors into one
+line without secrets.
 
-`spelling` reads a variable as people type it: `plain` and `free_text` remove stray characters around its value, such as
-blanks.
+The bucket's *own* credentials are in the QUORATE_BUCKET_* variables. Without those, obstore finds the application's: in
+the AWS_* or GOOGLE_* variables, or by the role of the task or the machine. The two are never combined. If the variables
+leave a doubt about which credentials or which service is meant, we raise OSError instead of guessing.
+
+`spelling.plain` and `spelling.free_text` remove the blanks, quotes and comments that env files leave around a value.
+`free_text` keeps a # that may be part of a secret. `spelling.variable` applies either, and gives None for no value.
 """
 
 from __future__ import annotations
@@ -29,14 +33,19 @@ _SECRET_VARIABLE: Final = re.compile(
     r"(AWS|GOOGLE|QUORATE_BUCKET)_\w*(KEY|KEY_ID|TOKEN|SECRET|KEY_BASE64)", re.IGNORECASE
 )
 _SECRET_IN_URL: Final = re.compile(r"(?<=://)[^\s]*@|\?[^\s)]*")
+"""Matches a URL's user and password, and its query, which may have a signature."""
 _ANSWER: Final = re.compile(r"<Code>([^<]+)</Code>(?:\s*<Message>([^<]*)</Message>)?")
+"""Matches the XML of a service's refusal, which obstore quotes in its error."""
 _SERVER: Final = re.compile(r"(https?://[^/\s]+)")
 _CAUSE: Final = re.compile(r'(?:message|error): "([^"]+)"')
+"""Matches each of the nested causes in obstore's error for a failed connection. The root cause is the last."""
 _REASON_CHARS_MAX: Final = 400
 
 _S3_ENDPOINT: Final = "AWS_ENDPOINT_URL_S3"
 _ENDPOINTS: Final = (_S3_ENDPOINT, "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
+"""The variables that can name an S3 service. The first that has a value counts."""
 _IN_HEADERS: Final = ("access_key_id", "session_token", "region", "default_region")
+"""The options of obstore whose values go into HTTP headers, and so must be printable."""
 _OTHER_OPTIONS: Final = (
     "secret_access_key",
     "role_arn",
@@ -46,7 +55,10 @@ _OTHER_OPTIONS: Final = (
     "server_side_encryption",
     "sse_kms_key_id",
 )
-"""These and `_IN_HEADERS` are options of obstore, which would take AWS_NAME with every stray character."""
+"""We read these options and `_IN_HEADERS` from their variables, such as AWS_ROLE_ARN, and pass them on tidied.
+
+obstore would read the same variables by itself, but with every stray character.
+"""
 
 
 def connect(bucket: Bucket, prefix: str, timeout_s: float, **s3_options: Any) -> S3Store | GCSStore:
@@ -59,7 +71,8 @@ def connect(bucket: Bucket, prefix: str, timeout_s: float, **s3_options: Any) ->
         bucket.name,
         prefix=prefix or None,
         client_options={"allow_http": endpoint.startswith("http://"), "timeout": timedelta(seconds=timeout_s)},
-        # Few and quick: the callers try again by themselves, and say meanwhile what is wrong.
+        # We allow few and quick retries, because the callers try again by themselves, and report the error meanwhile.
+        # PATIENCE_S is how long they wait for a call.
         retry_config={"max_retries": 3, "retry_timeout": timedelta(seconds=PATIENCE_S / 4)},
         **{name: value for name, value in given.items() if value},
     )
@@ -68,8 +81,8 @@ def connect(bucket: Bucket, prefix: str, timeout_s: float, **s3_options: Any) ->
 def why_endpoint_is_in_doubt(bucket: Bucket) -> str:
     """Why an empty bucket's backups may be at another service; "" if they cannot be.
 
-    Release 0.4.0 used AWS_ENDPOINT_URL_S3 even if the URL named another endpoint. Founders that start empty here could
-    therefore overlook the backups which that release has made.
+    Release 0.4.0 used AWS_ENDPOINT_URL_S3 even if the URL named another endpoint. The servers of a new cluster could
+    therefore overlook the backups which that release has made, and begin with an empty store.
     """
     if bucket.is_google or _is_set(_KEY_ID):
         return ""  # Release 0.4.0 had neither Google's buckets nor a bucket's own credentials.
@@ -85,7 +98,10 @@ def why_endpoint_is_in_doubt(bucket: Bucket) -> str:
 
 
 def explain(error: BaseException) -> str:
-    """The service's own words, or the root cause of a failed connection, or the library's first line."""
+    """An error in one line: the service's own words, the root cause of a failed connection, or obstore's first line.
+
+    A secret from the environment is replaced by the name of its variable.
+    """
     text = str(error)
     if answer := _ANSWER.search(text):
         reason = f"{answer[1]}: {answer[2]}" if answer[2] else answer[1]
@@ -104,13 +120,15 @@ def _s3_options(bucket: Bucket) -> dict[str, Any]:
     """The options of obstore for S3. Raises OSError if the variables are wrong or ambiguous."""
     own, given = _own_credentials(), _options_of_variables()
     endpoint = bucket.endpoint or _endpoint_of_variables()
+    # The two differ only if the URL names no endpoint, and a variable does.
     if own and endpoint != bucket.endpoint:
         raise OSError(
             f"the bucket has its own credentials, so {next(filter(_is_set, _ENDPOINTS))} may be meant for your "
             "application: name the bucket's service in the query of its URL, as in endpoint=https://HOST"
         )
     if own:
-        # As plain options, obstore would combine them with the application's AWS_SESSION_TOKEN.
+        # We pass a provider, because obstore would combine plain options with the application's AWS_SESSION_TOKEN. And
+        # the application's AWS_SKIP_SIGNATURE must not keep our requests from being signed.
         given.update(credential_provider=lambda: own, skip_signature="false")
     # obstore prefers AWS_ENDPOINT_URL_S3 to its option `endpoint`.
     given.update(endpoint=endpoint, aws_endpoint_url_s3=endpoint)
@@ -135,6 +153,7 @@ def _own_credentials() -> S3Credential | None:
 
 
 def _google_options(bucket: Bucket) -> dict[str, Any]:
+    """The options of obstore for Google. The own account may be given as a key's JSON, or as the path of its file."""
     if _ACCOUNT not in os.environ:
         if _is_set(_KEY_ID):
             raise OSError(f"{_KEY_ID} is for s3://, and gs:// takes a service account's key in {_ACCOUNT}")
@@ -150,6 +169,7 @@ def _google_options(bucket: Bucket) -> dict[str, Any]:
 
 
 def _endpoint_of_variables() -> str:
+    """The S3 service that the variables name, or "" for Amazon's. Raises OSError if a variable is wrong."""
     for variable in _ENDPOINTS:
         if endpoint := spelling.variable(variable, spelling.plain):
             if "@" in endpoint:
@@ -157,7 +177,7 @@ def _endpoint_of_variables() -> str:
             if not re.fullmatch(r"https?://[\w.:/%~+=\[\]-]+", endpoint, re.ASCII):
                 raise OSError(f"the endpoint in {variable} must begin with https:// or http://, and be one URL")
             return endpoint
-    # It may come from a template that lacked a value, and Amazon would then get another service's backups.
+    # An empty variable may come from a template that lacked a value. Amazon would then get another service's backups.
     if empty := [variable for variable in _ENDPOINTS if variable in os.environ]:
         raise OSError(f"{empty[0]} is set but empty: set it to the service's URL, or remove it to use Amazon S3")
     return ""

@@ -3,14 +3,22 @@
     quorate-NUMBER-TIME-CLUSTER-DIGEST[-final][-doubt].backup    the series that servers write
     quorate-TIME-CLUSTER[-stale][-doubt].backup                  what the command `backup` writes elsewhere
 
-A writer takes a number above all that were given, and only then reads the store. So a higher number has a later
-state, whatever the clocks say, and from one cluster to its successor. The digest is of the content without locks: it
-tells any server whether the store has changed since. Files with other names are never touched.
+A writer of the *series* takes a number above all that were given out, and only then reads the store. So a higher number
+has a later state, whatever the clocks say, and also from one cluster to its successor. The digest is a hash of the
+content without the keys of locks, and tells any server whether the store has changed since that backup. Files with
+other names are never touched.
 
-In a cluster that ships its changes, twelve digits follow the digest: the segment with which the log goes on from this
-backup (segments.py). Release 0.4.0 takes them for more of the digest, and so still knows the file.
+    final   the last backup of a sealed cluster, so it has every acknowledged write
+    stale   it was read from one server's own copy without a quorum, so it may lack recent writes
+    doubt   the server that was read has said that its copy may be damaged
 
-"final" marks the last backup of a sealed cluster.
+A backup is *good* if it is neither stale nor in doubt.
+
+A cluster also ships its changes between two backups, as numbered *segments* in the folder `log`. Twelve digits then
+follow the digest: the number of the first segment to replay after this backup. Release 0.4.0 takes those digits for
+more of the digest, and so still knows the file.
+
+A target that refuses deletes grows without end, so `recent_entries` lists only the end of a long series.
 """
 
 from __future__ import annotations
@@ -29,8 +37,9 @@ from storage.backup.file_format import Head
 from storage.backup.target import PAGE_NAMES, Entry, Target
 
 LEASE_NAME: Final = "quorate.mark"
+"""The file of the ownership lease, which says which cluster uses the target."""
 SERIES: Final = "quorate-"
-"""A listing after this has all of Quorate's names, but not the log."""
+"""All backups and the ownership lease sort after this, and the folder `log` before it, so a listing can begin here."""
 RECENT_NUMBERS: Final = 300
 """A listing of a long series first covers this many of the latest numbers."""
 CLUSTER_CHARS: Final = 8
@@ -42,9 +51,10 @@ _NAME: Final = re.compile(
     r"(?P<final>-final)?(?P<stale>-stale)?(?P<doubt>-doubt)?\.backup",
     re.ASCII,
 )
+"""Matches both forms of a name. `(?(number)…)` requires the digest exactly if the name has a number."""
 
 _recent_after: Final[WeakKeyDictionary[Target, str]] = WeakKeyDictionary()
-"""Where each target's last `recent_entries` began, so that the next takes one request."""
+"""For each target, the name after which `recent_entries` last listed. The next call then usually needs one request."""
 
 
 @frozen
@@ -64,8 +74,10 @@ class Backup:
     is_stale: bool
     is_in_doubt: bool
     log_from: int = 0
-    """The segment with which the log goes on. The backup has the changes of all earlier ones. 0 if its cluster shipped
-    none."""
+    """The first segment to replay after this backup, which has the changes of all earlier ones.
+
+    It is 0 if the cluster shipped no segments.
+    """
 
     @property
     def name(self) -> str:
@@ -74,7 +86,7 @@ class Backup:
 
     @property
     def is_good(self) -> bool:
-        """Whether no flag speaks against it."""
+        """Whether it is neither stale nor in doubt."""
         return not (self.is_stale or self.is_in_doubt)
 
     def is_of(self, cluster_id: str) -> bool:
@@ -83,7 +95,7 @@ class Backup:
 
 
 def backups_in(entries: Iterable[Entry]) -> list[Backup]:
-    """The backups in a listing, the latest last. The series comes after all others."""
+    """The backups in a listing, the latest last. Those outside the series have the number 0, and so come first."""
     found = filter(None, map(_parse, entries))
     return sorted(found, key=lambda one: (one.number, one.is_final, one.made_at, one.is_good, one.name))
 
@@ -91,10 +103,13 @@ def backups_in(entries: Iterable[Entry]) -> list[Backup]:
 async def recent_entries(target: Target, since: float | None = None) -> list[Entry]:
     """A listing of Quorate's objects whose cost does not grow with the target's age.
 
-    Of a series that fills a page it has only the end, back to a good backup from before `since`.
+    If the series fills a page, we list only its end. That end reaches back to a good backup that was made by the time
+    `since`, or to any good backup if `since` is None.
     """
     after = _recent_after.get(target, SERIES)
     entries = await target.entries(after, PAGE_NAMES)
+    # We search for a new beginning if the page is full, and so may be cut off, or if it leaves out the start of the
+    # series and does not reach back far enough.
     if len(entries) == PAGE_NAMES or not (after == SERIES or _reaches_back(entries, since)):
         after, entries = await _list_series_end(target, since)
     _recent_after[target] = after
@@ -113,9 +128,10 @@ async def _list_series_end(target: Target, since: float | None) -> tuple[str, li
 
 
 def _reaches_back(entries: Iterable[Entry], since: float | None) -> bool:
-    """Whether a listing has a good backup of the series that was made by `since`, or any for None."""
+    """Whether a listing has a good backup of the series that was made by `since`, or any good one for None."""
     oldest = next((backup for backup in map(_parse, entries) if backup and backup.number and backup.is_good), None)
-    return oldest is not None and (since is None or oldest.made_at + 1 <= since)  # A name has only whole seconds.
+    # A name has only whole seconds, so the backup may be up to a second later than its name says.
+    return oldest is not None and (since is None or oldest.made_at + 1 <= since)
 
 
 async def recent_backups(target: Target, since: float | None = None) -> list[Backup]:
@@ -124,14 +140,17 @@ async def recent_backups(target: Target, since: float | None = None) -> list[Bac
 
 
 class ListingHints(msgspec.Struct):
-    """The ownership lease's latest backup and segment, or 0. They are unchecked, and only say where to list."""
+    """The numbers of the latest backup and the latest segment according to the ownership lease, or 0.
+
+    We read them without checking the lease. They only say where to begin a listing, so a wrong one costs only time.
+    """
 
     latest_number: int = 0
     shipped: int = 0
 
 
 async def listing_hints(target: Target) -> ListingHints:
-    """Read the hints from the ownership lease."""
+    """Read the hints from the first line of the ownership lease, which is JSON."""
     stored = await target.read(LEASE_NAME)
     try:
         return msgspec.json.decode(stored.data.partition(b"\n")[0] if stored else b"{}", type=ListingHints)
@@ -153,6 +172,7 @@ def next_number(backups: Sequence[Backup]) -> int:
 def name_of(head: Head, number: int = 0, digest: str = "", log_from: int = 0) -> str:
     """The name of a backup; with a number, in the series."""
     when, cluster = time.strftime(_TIME, time.gmtime(head.made_at)), head.cluster_id[:CLUSTER_CHARS]
+    # A short digest is padded with zeros, because `_parse` finds the segment's number by its position.
     digest = f"{digest[:DIGEST_CHARS]:0<{DIGEST_CHARS}}{log_from:012d}" if log_from else digest[:DIGEST_CHARS]
     parts = [f"{number:08d}", when, cluster, digest] if number else [when, cluster]
     flags = [flag for flag, has in (("final", head.final), ("stale", head.stale), ("doubt", head.doubt)) if has]
@@ -162,13 +182,13 @@ def name_of(head: Head, number: int = 0, digest: str = "", log_from: int = 0) ->
 def surplus(backups: Sequence[Backup], keep: int, cluster_id: str) -> list[Backup]:
     """The backups of the series that a cluster prunes by count, the oldest first.
 
-    Backups in doubt are counted apart, so that they never push out good ones. The last good backup of an earlier
-    cluster stays too, because it is the only way back if this cluster began without that data.
+    The latest `keep` good backups stay. The others are counted apart, so that they never push out good ones. The last
+    good backup of an earlier cluster stays too, because it is the only way back if this one began without that data.
     """
     good = [backup for backup in backups if backup.number and backup.is_good]
-    in_doubt = [backup for backup in backups if backup.number and not backup.is_good]
+    doubtful = [backup for backup in backups if backup.number and not backup.is_good]
     inherited = [backup for backup in good if not backup.is_of(cluster_id)][-1:]
-    kept = {*good[-keep:], *in_doubt[-keep:], *inherited}
+    kept = {*good[-keep:], *doubtful[-keep:], *inherited}
     return [backup for backup in backups if backup.number and backup not in kept]
 
 

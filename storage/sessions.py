@@ -9,19 +9,25 @@ later says that it has all answers below 8, it has *acknowledged* them, and the 
 
 1. A sequence that was applied is answered with the result that it had then, until the client has acknowledged it.
 2. A sequence that the client has acknowledged is never applied, even if it was not before.
-3. Only its commands use a session. Beyond `sessions_max` sessions, or `results_bytes_max` of remembered results, the
-   least recently used one expires. If one limited key file has more than half of either, it is one of that file's.
+3. Beyond `sessions_max` sessions, or `results_bytes_max` of remembered results, the least recently used session
+   expires. Only commands count as use. If one limited key file has more than half of the sessions or of the bytes,
+   that file's least recently used session expires instead, so that its clients cannot push out everybody else's.
 4. A command of a session that has expired is not applied: nothing could tell whether it was before.
 5. A session whose client acknowledges nothing takes no more than `sequences_max` commands and `session_bytes_max`.
-6. An exception of a program's own state machine is the command's outcome, unless it depends on the machine. Those, and
-   all exceptions of the store and of the sessions, are let through: the state must not be used any more.
+6. If a program's own state machine raises an exception, that is the command's outcome, because it happens on every
+   server. An error of this host, such as MemoryError, is raised to the caller instead, and so is any exception of the
+   built-in store or of the sessions. The state may then be half changed, and must not be used any more.
+
+An *outcome* is a command's result or its `Failure`. A *limited key file* is a client's key with restricted rights, and
+the ids of its sessions begin with its *owner tag*. A variable called `name` is a session's id.
 
 Most sessions belong to clients that have gone, but a server cannot tell those from idle clients. So it keeps older
 sessions packed as bytes, which take a third of the memory. Packing changes no answer and no snapshot.
 
 `SessionMachine` also stands between the server and the state machine in other respects. It passes on the clocks and the
-level, answers batches of queries, and tells the key-value store of a recovery. A *limited key file* is a client's key
-with restricted rights. The ids of its sessions begin with its *owner tag*.
+level, answers batches of queries, and tells the key-value store of a recovery. Commands and queries reach it in an
+*envelope*, whose first byte says what follows: SESSION for a session's commands, OPEN for a new session, RAW for one
+command or query, and MANY for several queries.
 """
 
 from __future__ import annotations
@@ -84,13 +90,14 @@ from transport.util.decoding import UNDECODABLE, Decode, decoder
 # chunk. From level 8 on, a session with large results has several records in a row.
 
 Record = tuple[bytes, int, dict[int, bytes | Failure]]
-"""A session's id, its first unacknowledged sequence, and what became of those from there on."""
+"""A session's id, its first unacknowledged sequence (`below`), and its outcomes by their sequence."""
 
 _Gathered = TypeVar("_Gathered")
 _MAGIC: Final = b"QSM2"
 _HEADER: Final = Struct(">4sQQ")
 _NUMBER: Final = Struct(">I")
 _RECORD_BYTES: Final = 256 << 10
+"""The most results that are copied in one go: a larger session is split in a snapshot, and is never packed."""
 _encode = msgspec.msgpack.Encoder().encode
 _decode: Decode[Record] = decoder(Record)
 # Not wrapped by `decoder`, since every server decodes every write.
@@ -175,18 +182,19 @@ _RESULT_OVERHEAD_BYTES: Final = 64
 _SESSION_BYTES: Final = 400
 """About what a session takes beside its results."""
 _PACKED_SESSION_BYTES: Final = 160
+"""About what a packed session takes beside its bytes."""
 _UNPACKED_MAX: Final = 1_024
 """A session is packed again after this many other sessions have been unpacked."""
 _decode_packed = msgspec.msgpack.Decoder(tuple[int, dict[int, bytes | Failure]]).decode
 _TOGETHER_FROM: Final = 8
-"""Fewer puts are applied quicker one by one."""
+"""A batch of so many commands tries `_apply_together`. Fewer puts are quicker one by one."""
 
 _ANSWER_BYTES_MAX: Final = 1 << 20
 """Queries that are asked together are answered until their results pass this; the others are asked again."""
 _LONG_QUERIES_MAX: Final = 4
-"""This many long queries are answered together, however small their results are."""
+"""At most so many long queries, which ask for many keys, are answered together, however small their results are."""
 _LISTS_MAX: Final = 64
-"""How many short lists are answered together: each may skip LIST_PASSED_MAX keys."""
+"""At most so many short lists are answered together, because each may have to skip up to LIST_PASSED_MAX keys."""
 
 _log = logger("quorate.storage")
 
@@ -271,10 +279,11 @@ class SessionMachine(StateMachine):
         self.is_used = False
         """Whether the application's state may have changed since it was made."""
         self.on_use: Callable[[], None] | None = None
-        """Called when that becomes true."""
+        """Called just before the first such change."""
         self.time_ms = 0
         """The log's time (actors/raft/turn.py). The snapshot has it for the next leader."""
         self._last_number = 0
+        """How many sessions were ever opened."""
         self._sessions: dict[bytes, _Session | bytes] = {}
         """By id, the least recently used first."""
         self._size = 0
@@ -293,8 +302,10 @@ class SessionMachine(StateMachine):
         self._weighing = inner if isinstance(inner, Weighing) else None
         self.any_store = inner if isinstance(inner, KeyValueStore) else None
         """The application's state machine, if it is the key-value store or a subclass."""
-        # Not a subclass: its own `apply` has to see every command.
         self._store = inner if type(inner) is KeyValueStore else None
+        """The built-in store, or None. A subclass counts as a program's own state machine: its `apply` has to see every
+        command, so it gets no fast path, and its exceptions are outcomes (rule 6).
+        """
 
     @property
     def inner(self) -> StateMachine:
@@ -346,7 +357,7 @@ class SessionMachine(StateMachine):
             return None
 
     def at_cluster_level(self, level: int) -> None:
-        """Allow as many sessions as the level does."""
+        """Follow the rules of this level, such as its limit on sessions, and tell the application's state machine."""
         limits, self._level = self._limits, level
         self._sessions_max = (
             limits.sessions_max if level >= MORE_SESSIONS_LEVEL else min(limits.sessions_max, FIRST_SESSIONS_MAX)
@@ -419,6 +430,7 @@ class SessionMachine(StateMachine):
         Its new commands fail without being run, and the session remembers that. Below level 3 they are run, and the
         exception is the outcome, since earlier releases do so.
         """
+        # Without `_store`, `apply` takes no fast path, and treats an exception as the command's outcome.
         store, self._store, self._refuses = self._store, None, self._level >= REFUSALS_LEVEL
         try:
             return self.apply(command)
@@ -449,7 +461,7 @@ class SessionMachine(StateMachine):
                 outcomes[position] = outcome
             elif not size:
                 outcomes[position] = Failure(f"the answer has {cost} bytes; the limit is {PAYLOAD_BYTES_MAX}")
-            # Else no frame holds it with the others: the client asks for it again.
+            # Otherwise the answer would fit into a frame only without the others, so it stays NOT_NOW.
             size += max(cost, least)
         return encode_outcomes(outcomes)
 
@@ -500,7 +512,8 @@ class SessionMachine(StateMachine):
         return write_sessions(self._last_number, self.time_ms, records)
 
     def _records(self) -> Iterator[Record]:
-        # The server stands still here. Packed sessions never change, so only the others have to be copied.
+        # This part runs at the call, and holds up the server, while the generators below run as the snapshot is
+        # written. Packed sessions never change, so only the others have to be copied now.
         names = list(self._sessions)
         copies = [
             session if isinstance(session, bytes) else (session.acknowledged, session.outcomes.copy())
@@ -567,7 +580,7 @@ class SessionMachine(StateMachine):
         return session
 
     def _apply_alone(self, command: bytes) -> bytes:
-        """Apply a command that belongs to no session."""
+        """Apply a RAW command, which belongs to no session, or OPEN a session."""
         kind = command[:1]
         if kind == RAW:
             if not self.is_used:
@@ -589,6 +602,8 @@ class SessionMachine(StateMachine):
         """A fast path of `_apply_once` for puts that are all new and have room; None for other commands."""
         count, limits = len(batch.commands), self._limits
         sequences = range(batch.first, batch.first + count)
+        # `_apply_once` could treat a command differently if a sequence is acknowledged or too far ahead, if the results
+        # could exceed the session's limit, or if a command was applied before.
         if (
             self._store is None
             or not session.acknowledged <= batch.first <= session.acknowledged + limits.sequences_max - count
@@ -650,7 +665,11 @@ class SessionMachine(StateMachine):
                     del self._shares[oldest[:OWNER_BYTES]]
 
     def _first_to_expire(self) -> Iterable[bytes]:
-        """The eviction candidates: the sessions of a key file with over half of the exhausted limit, else all."""
+        """The ids of the sessions that may expire, the least recently used first.
+
+        These are all sessions, unless one limited key file has over half of what is too much: the sessions or their
+        bytes.
+        """
         are_too_many = len(self._sessions) > self._sessions_max
         for share in self._shares.values():
             part, whole = (len(share.names), len(self._sessions)) if are_too_many else (share.size, self._size)
@@ -660,7 +679,12 @@ class SessionMachine(StateMachine):
 
 
 def _answer_order(envelope: bytes, queries: Sequence[bytes]) -> Iterable[tuple[int, int]]:
-    """The positions of the queries, the long ones last, each with the bytes that it counts for at least."""
+    """The positions of the queries, the long ones last, each with the least bytes that it counts for.
+
+    Those minimums let one budget of bytes also limit the time: _LONG_QUERIES_MAX long queries use it up, and so do
+    _LISTS_MAX short lists. `asks_much` is a quick search of the bytes for a query that lists keys, whether long or
+    short.
+    """
     positions = range(len(queries))
     if not asks_much(envelope):
         return zip(positions, repeat(0))

@@ -1,15 +1,24 @@
 """Estimates how much of the store each table takes, in the terms of the memory budget (growth.py) or of the quota.
 
-A block of a sorted map that lies within one table is counted from the sizes of its pages, which stay packed. The other
-blocks have to be read, so they are sampled if there are many. The store may change between the steps of a survey,
-because a frozen view would make writes copy their blocks.
+The budget counts memory after compression, while the quota counts plain bytes. `SizeEstimate` adds up the totals, and
+`MapWalk` measures one sorted map, such as the store's records, without unpacking most of it.
 
-A sampled pair or page stands for all those that were not read. For example, if it had a chance of 1 in 20 to be read,
-it counts 20 times. A key's *place* is the match of `match_place`, whose groups name its class, table and folder.
+A sorted map consists of *blocks*, each for a range of keys. A block has its recently written *pairs* of key and value
+in the dict `hot`, and the others in compressed *pages*. `stale` has the keys that were replaced or deleted, but are
+still in a page. A *large* page holds a single large pair.
 
-`SizeEstimate.steps` is a generator that yields after each block, so that the server can do other work in between. A
-place has `table` for a row. For a key in a `folder` beside a table, such as an index's, it has `served` with that
-table's name. For a key outside of all classes it has `segment`, which is the key's first segment.
+A block that lies within one table is counted from the sizes of its pages. The other, *mixed* blocks have to be read, so
+they are sampled if there are many. A sampled pair or page stands for all those that were not read. For example, if it
+had a chance of 1 in 20 to be read, it counts 20 times.
+
+`SizeEstimate.steps` is a generator that yields after each block, so that the server can do other work in between. The
+store may change meanwhile, which is accepted because a frozen view would make writes copy their blocks.
+
+A key's *place* is the match of the regular expression `match_place`, and says to which table the key counts:
+- A row has the groups `class` and `table`, and a plain field has only `class`.
+- A key in a `folder` beside a table, such as `~index` or `~queue`, has that table's name in `served`. `state` is the
+  next segment, such as "/delayed/", or "/last" for the id of a topic's last message.
+- A key outside of all classes has `segment`, which is its first segment.
 """
 
 from __future__ import annotations
@@ -37,7 +46,7 @@ from storage.kv.tables.catalog import QUEUE_ITEM
 SAMPLED_PAIRS = 30_000
 """About how many pairs of each map are read. A page counts as PAGE_RECORDS, because a few large pairs cost as much."""
 TABLES_MAX: Final = 2_000
-"""A survey that has found so many tables forgets the smaller half."""
+"""An estimate that has found so many tables forgets the smaller half, which bounds its own memory."""
 
 _STRATA: Final = 256
 """Pages are sampled in so many groups, and the name of a page's first table chooses its group."""
@@ -45,6 +54,7 @@ _ITEM_STATES: Final = b"/delayed/", b"/claimed/", b"/failed/"
 
 Kind = Literal["table", "queue", "topic", "fields", "keys"]
 _Name = tuple[bytes, bytes]
+"""The `prefix` and `field` of a `TableSize`."""
 
 
 class TableSize(Struct, gc=False):
@@ -92,7 +102,11 @@ class SizeEstimate:
             yield from self._other_memory(keys)
 
     def _other_memory(self, keys: Keyspace) -> Iterator[None]:
-        """Count the closed indexes, the deadlines, and the keys that leases hold."""
+        """Count the closed indexes, the timers of deadlines, and the keys that leases hold.
+
+        A *closed* index is a small one that is not in use, and is kept as one value of a shared map. A timer's key is a
+        deadline followed by the store's key.
+        """
         overhead = keys.indexes.overhead_bytes()
         for pieces in MapWalk(keys.indexes.closed):
             for key, pairs, size in pieces:
@@ -110,6 +124,7 @@ class SizeEstimate:
                 yield
 
     def _add(self, key: bytes, size: float, *, pairs: float = 0, is_index: bool = False) -> None:
+        """Add a size to the table of this key. pairs: how many of the store's records that size stands for."""
         place = match_place(key)
         if place is None:
             return
@@ -135,8 +150,9 @@ class MapWalk:
     def __init__(self, pairs: SortedMap, *, for_quota: bool = False, key_at: int = 0) -> None:
         self._pairs, self._for_quota, self._key_at = pairs, for_quota, key_at
         self._ratio, self._unpacked_share = (1.0, 0.0) if for_quota else pairs.packing()
-        """The memory that the budget counts for a byte which is not packed, and the number of such bytes for each
-        packed one."""
+        """The budget counts a byte outside the pages as if it were compressed as well as the pages are, which is as
+        `_ratio` bytes of memory. `_unpacked_share` is the number of such bytes for each byte in the pages.
+        """
         total_bytes = pairs.size() if for_quota else pairs.memory()
         self._chance_per_byte = SAMPLED_PAIRS / max(1, total_bytes)
         """Large pairs are more likely to be read, so that a table with a few large rows is not missed."""
@@ -146,7 +162,7 @@ class MapWalk:
 
     def __iter__(self) -> Iterator[Iterable[Piece]]:
         """The pieces of each block, after a first pass that counts the pairs from which the sample is drawn."""
-        mixed = 1
+        mixed = 1  # not 0, because it is a divisor
         for start, end, block in self._pairs.walk_blocks():
             if not self._is_one_table(start, end):
                 mixed += len(block.hot) + PAGE_RECORDS * len(block.pages)
@@ -158,6 +174,7 @@ class MapWalk:
     def _is_one_table(self, start: bytes, end: bytes) -> bool:
         """Whether a block with these bounds lies within one table. That never holds for timers, which sort by time."""
         place = None if self._key_at else match_place(start)
+        # `place[0]` is the matched prefix. If it ends in a slash, all keys with that prefix count to the same table.
         return place is not None and place[0].endswith(b"/") and end.startswith(place[0])
 
     def _whole(self, start: bytes, block: MapBlock) -> Piece:
@@ -179,6 +196,7 @@ class MapWalk:
                 yield Piece(key[self._key_at :], 1 / chance, size / chance)
         for page in block.pages:
             size = page.content_bytes() if self._for_quota else page.memory()
+            # Reading a page costs as much as PAGE_RECORDS pairs, so its chance is that much lower.
             chance = size * self._chance_per_byte / PAGE_RECORDS
             if chance < least_chance:
                 chance = least_chance
@@ -206,7 +224,9 @@ class MapWalk:
         contents = [b"".join([*part, *part.values()]) for part in parts.values()]
         weights = [len(this_thread.compress(content)) for content in contents] if len(parts) > 1 else [1]
         sizes = _divided(page.memory(), weights)
-        # Deleting a table packs the other tables' pairs in its blocks, so their count stops depending on these pages.
+        # For the budget, `_packed_size` adds the effect that this page has on the count of the map's unpacked pairs.
+        # That is left out if this block has hot pairs: deleting the table would pack those, and their count would no
+        # longer depend on this page.
         if self._for_quota or not block.hot:
             sizes = [*map(self._packed_size, sizes, _divided(page.content_bytes(), [*map(len, contents)]))]
         for part, size in zip(parts.values(), sizes, strict=True):
@@ -214,10 +234,12 @@ class MapWalk:
             yield Piece(next(iter(part))[self._key_at :], len(part) - len(stale), size - sum(stale) * self._ratio)
 
     def _packed_size(self, memory: float, content: float) -> float:
-        """What pages count that take this memory, and hold so many bytes.
+        """The size to report for pages that take `memory` bytes, and hold `content` bytes before compression.
 
-        The budget counts unpacked pairs at the compression of all pages. So a page that compresses badly also raises
-        their count, and a page that compresses well lowers it. The bounds keep the result near the real memory.
+        That is not simply `memory`, because the budget counts the map's unpacked pairs at the mean compression of all
+        pages. So a page that compresses worse than the mean also raises their count, and a page that compresses better
+        lowers it. `memory - content * self._ratio` is that difference from the mean. `min` and `max` keep the result
+        near the real memory.
         """
         if self._for_quota:
             return content

@@ -1,4 +1,8 @@
-"""`StateMachine`, to which every server applies the committed commands."""
+"""`StateMachine`, to which every server applies the committed commands, and the optional interfaces that it may have.
+
+The server looks for `Levelled`, `Timed`, `Weighing` and `Remembering` with `isinstance`, so a class only needs their
+members. The functions here help the server take a snapshot, and judge an exception that a state machine has raised.
+"""
 
 from __future__ import annotations
 
@@ -80,21 +84,26 @@ def is_frozen_view(method: object) -> bool:
 
 
 def snapshot_of(machine: StateMachine) -> Iterable[bytes]:
-    """The state as of now, even if commands are applied before its chunks are taken."""
+    """The state as of now, even if commands are applied before its chunks are taken.
+
+    Only a frozen view promises that. The chunks of any other snapshot are therefore all taken here.
+    """
     snapshot = machine.snapshot
     chunks = snapshot()
     return chunks if is_frozen_view(snapshot) else tuple(chunks)
 
 
 def machine_error_text(error: Exception) -> str:
-    """The answer if a method has raised all the same: one line, with the exception's type and text."""
+    """The client's answer if a state machine has raised an exception: one line, with its type and text."""
     return MACHINE_RAISED + text_of(error)[:_ERROR_CHARS_MAX]
 
 
 def depends_on_machine(error: BaseException) -> bool:
-    """Whether an error, or one that led to it, says that this machine lacks sound memory, descriptors or a disk.
+    """Whether an error, or one that led to it, is this host's: a lack of memory or descriptors, or a bad disk or page.
 
-    Other errors of the system and RecursionError do not count: a client can cause them on every server at once.
+    Other servers may have applied the same command without that error, so it must not become the command's result.
+    Other errors of the system and RecursionError do not count, because a client can cause them on every server at once,
+    and could then stop the whole cluster.
     """
     waiting, seen = [error], set()
     while waiting:

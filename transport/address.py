@@ -15,6 +15,7 @@ PORT_MAX = 65_535
 DEFAULT_PORT = 7946
 _HOST_CHARS_MAX = 253  # RFC 1035: the longest host name
 _HOST_EXTRA = frozenset("-._*")
+"""What a host may have beside letters and digits. "*" is ZeroMQ's name for all interfaces."""
 
 
 class Address(Struct, frozen=True, order=True):
@@ -92,9 +93,11 @@ def parse_addresses(text: str) -> list[Address]:
 
 
 def _parse_host(host: str, text: str) -> str:
+    """Check the host of an address, and return it without brackets. text: the whole address, for error messages."""
     if host.startswith("[") and host.endswith("]"):
         bare = host[1:-1]
-        # The name of an interface may follow (fe80::1%eth0); of that the library takes anything.
+        # The name of an interface may follow, as in fe80::1%eth0. `ipaddress` accepts almost any text there, so
+        # `_is_word` checks that part.
         if not isinstance(_literal(bare), IPv6Address) or not _is_word(bare):
             raise AddressError(f"{text!r} is not an address: {bare!r} is not an IPv6 address")
         return bare
@@ -123,6 +126,7 @@ def is_loopback(host: str) -> bool:
 
 
 def _literal(host: str) -> IPv4Address | IPv6Address | None:
+    """The host as an IP address, or None if it is a name."""
     try:
         return ip_address(host)
     except ValueError:

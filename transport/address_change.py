@@ -1,7 +1,8 @@
 """Notices that a host has got another address while its server runs, as from DHCP, and chooses the new address.
 
-A host without a carrier loses its address too, and may be left with Docker's bridge or a VPN.  So the mere presence of
-another address proves nothing.  A peer has to answer through it, or it has to be on the old address's interface.
+A host whose cable is pulled loses its address too, and may be left with the address of Docker's bridge or a VPN. So the
+mere presence of another address proves nothing. A peer has to answer through it, or it has to be on the old address's
+interface.
 
 A floating address, such as keepalived's, comes and goes beside the host's own address.  Such hosts usually set
 `ip_nonlocal_bind`, which lets a socket bind any address, so a successful bind does not show what the host has.
@@ -12,8 +13,9 @@ uses now. `_Moves` looks for a better address in three ways:
 - `way_back`: an address that the server has used earlier has returned.
 - `replacement`: the present address has been gone for `GONE_S`, or an earlier move may have been a wrong choice.
 
-In this file, a variable named `host` is an IP address without a port, and `source_towards(peer)` is the address from
-which the kernel would send to that peer.
+In this file, a variable named `host` is an IP address without a port, and "" means that none was found.
+`source_towards(peer)` is the address from which the kernel would send to that peer, and such an address is *routed*. An
+address *is here* if this machine has it now.
 """
 
 from __future__ import annotations
@@ -38,6 +40,7 @@ GONE_S: Final = 10.0
 """An address has to be gone for so long before another replaces it, because renewing a DHCP lease can leave a gap."""
 _LOOK_S: Final = 1.0
 _QUICK_LISTING_S: Final = 0.002
+"""A listing of the interfaces that takes no longer than this is repeated at every look."""
 _LISTING_SHARE: Final = 0.0001
 """The share of time for routine listings of the interfaces, if the host has so many that a listing is not quick."""
 _ANSWER_S: Final = 2.0
@@ -54,7 +57,8 @@ async def address_changes(own: Address, bind: Address, peers: Peers, *, can_move
 
     own: the address that the server advertises.
     peers: returns the addresses of the other servers.
-    can_move: whether the caller follows the changes.  Otherwise it exits, which it cannot take back.
+    can_move: whether the server has found its address by itself, and so follows the changes. A server with a configured
+    address exits instead. It cannot take that back, so it needs stronger evidence.
     """
     given = [] if own.is_loopback else await resolved(own, bind)
     hosts = [address.host for address in given if not address.is_loopback and _is_here(address.host)]
@@ -85,6 +89,7 @@ async def address_changes(own: Address, bind: Address, peers: Peers, *, can_move
         # After a move the search goes on, because the right address may appear later than a wrong address.
         if not new and (loop.time() - gone_at >= GONE_S or (is_here and moves.has_moved and should_list)):
             new = await moves.replacement()
+        # The probes took time. If the present address has returned or gone meanwhile, their result is outdated.
         if new and is_here == any(map(_is_here, hosts)):  # The probes took time.
             moves.note(new)
             hosts, gone_at = [new], inf
@@ -103,7 +108,10 @@ class _Moves:
         """The interface on which the server has used each address."""
         siblings = [sibling for sibling in self._on_interfaces_of([host]) if sibling in hosts]
         self._is_additional = len(siblings) > 1 and (self._wildcard.is_ipv6 or siblings[0] != host)
-        """Whether the first address may have been added to the host's own.  IPv6 has no primary address to tell by."""
+        """Whether the first address may be a floating one beside its interface's own address. In IPv4, the interface's
+        own address is listed first. IPv6 has no such order, so any second address raises the doubt.
+        """
+        # A server that can move may later take another address of its own interface, even an old one.
         self._at_start = hosts - {*siblings} if can_move else hosts
         """The addresses that the host had at the start, which do not count as replacements. The set never grows,
         because DHCP may add the new address before it removes the old one.
@@ -131,7 +139,7 @@ class _Moves:
         if self._is_guess and _is_here(self._used[0]):
             self._at_start.discard(self._used.pop())
         elif host in self._used:
-            del self._used[self._used.index(host) :]
+            del self._used[self._used.index(host) :]  # The server moves back, which undoes the moves since then.
         elif self.has_moved and _is_here(self._used[-1]):
             self._used.pop()  # That address was a wrong choice, so the server must not move back to it.
         self._used.append(host)
@@ -143,6 +151,7 @@ class _Moves:
         if not self._is_guess:
             return ""
         sources = {*map(source_towards, await self._addresses())}
+        # The guess stands if it is the routed address, or if there are no peers that could contradict it.
         if self._used[0] in sources or not await self._peers():
             self._is_guess = False
             return ""
@@ -174,7 +183,8 @@ class _Moves:
         if not (gained := self._candidates(on_interface)):
             return ""
         targets = await self._targets()
-        # The best evidence is a peer that answers through a new address, while none answers through the present one.
+        # The best evidence is a peer that answers through a new address, while none answers through the present one. A
+        # server without peers looks at the route to its own first address instead.
         routed = gained & {*map(source_towards, targets or [Address(self._used[0], self._wildcard.port)])}
         for host in sorted(routed):
             if await _reaches(host, targets):
@@ -197,12 +207,18 @@ class _Moves:
         return found.pop() if len(found) == 1 else ""
 
     def _candidates(self, on_interface: set[str]) -> set[str]:
-        """The gained addresses that could replace the present address, if floating addresses are allowed for."""
+        """The gained addresses that could replace the present address, without those that are probably floating.
+
+        on_interface: the addresses that the server's own interfaces have now.
+        """
         gained = self._gained()
         if not self._can_move and _can_bind(self._used[-1], in_doubt=True):
-            # The host is set up for floating addresses, so exit only if an interface's primary address was replaced.
+            # The lost address can still be bound, so the host is set up for floating addresses. The server then exits
+            # only if the address was its interface's own, and that interface has got another.
             gained = set() if self._is_additional else gained & on_interface
         if self._can_move and (gained & on_interface) - self._beside:
+            # The interface has an address that never existed beside the present one. That is likelier to be the
+            # successor than those which did, so leave those out.
             return gained - (on_interface & self._beside)
         return gained
 
@@ -291,6 +307,7 @@ def _is_source(host: str) -> bool:
 
 
 def _can_bind(host: str, *, in_doubt: bool) -> bool:
+    """Whether a socket can bind this address. An error that says nothing about the address gives `in_doubt`."""
     try:
         with net.socket(_family(host), net.SOCK_DGRAM) as probe:
             probe.bind((host, 0))

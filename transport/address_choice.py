@@ -1,6 +1,8 @@
 """Probes a host from an event loop, and chooses the address that a ZeroMQ socket connects to.
 
-ZeroMQ would look a name up itself, but tries the first of its addresses alone. So it gets addresses only.
+ZeroMQ could look a name up itself, but it would try only the first of the name's addresses. So `AddressChooser` finds
+an IP address that answers, and gives ZeroMQ only that. `probe_soon` and `servers_of` offer the probe and the lookup to
+other code.
 
 A *probe* is a plain TCP connect to all addresses of a name at once (transport/host_names.py). It blocks, so it runs on
 a thread. `original` returns the standard library's function even if gevent has patched it, so that thread is real.
@@ -21,13 +23,14 @@ from transport.host_names import NoAnswer, Reached, addresses_of, probe
 from transport.system.greenlets import original
 
 _LOOK_S: Final = 1.0
+"""The timeout of a probe."""
 _PAUSE_S: Final = 0.1
 _PAUSE_MAX_S: Final = 2.0
 """The upper bound of the exponential backoff between probes."""
 _PATIENCE_S: Final = 1.0
+"""How long the first handshake may take before another address is tried."""
 _PATIENCE_MAX_S: Final = 30.0
-"""After this long without a handshake another address is tried. The time doubles too: a handshake on a slow network is
-not cut off for ever."""
+"""That time doubles with each attempt up to this bound, so that a handshake on a slow network succeeds in the end."""
 _RECHECK_S: Final = 10.0
 """How often a connected name is looked up again, if `on_moved` is set."""
 
@@ -101,8 +104,12 @@ def _begin(
 class AddressChooser:
     """Connects a ZeroMQ socket to a host, and fails over to the host's other addresses.
 
-    ZeroMQ gets an address as it is, and repeats connects that fail. A name is looked up again whenever there is no
-    connection: a server may come back with another address, or another server answer to the name.
+    An IP address goes straight to ZeroMQ, which repeats connects that fail. A name is looked up again whenever there is
+    no connection, because its server may come back with another address. So a name goes through this cycle:
+
+    - `_look` probes the name, again and again, until an address answers.
+    - `_found` has ZeroMQ connect to that address, and waits for the handshake.
+    - `came_up` ends the wait. `went_down`, or the end of the wait, begins the cycle again.
 
     tried: addresses that have failed, which are chosen only if no other one answers. Choosers for one name may share
         them.
@@ -135,6 +142,7 @@ class AddressChooser:
         outdated.
         """
         self._timer: asyncio.TimerHandle | None = None
+        """The one pending timer: for the next probe, the end of the wait for a handshake, or the next recheck."""
         self._is_up = False
         self._pause_s = _PAUSE_S
         self._patience_s = _PATIENCE_S
@@ -148,7 +156,7 @@ class AddressChooser:
 
     def stop(self) -> None:
         """Stop probing.  Call this before closing the socket."""
-        self._looks += 1  # the one under way is in vain
+        self._looks += 1  # This makes the answer of a running probe or recheck outdated.
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -194,6 +202,7 @@ class AddressChooser:
         self._timer = self.loop.call_later(_RECHECK_S, start_thread, self._recheck, (self._looks, self._at))
 
     def _recheck(self, number: int, at: Address) -> None:
+        """On a thread: look the name up, and tell the loop whether the connected address `at` still belongs to it."""
         has_moved = False
         with suppress(OSError):  # a connection outlasts a failure of DNS
             has_moved = at not in addresses_of(self._address)

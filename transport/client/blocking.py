@@ -5,11 +5,12 @@ program, or the last reference to the client is gone.
 
 `BlockingClient` is what a program calls. In each process it creates a `ClientThread`, which holds an asyncio `Client`
 and its `EnteredLoop`. A calling thread *enters* that loop, which means that it takes the loop's lock and begins the
-call itself. It then blocks on a `BlockingResult`, which serves as the call's *promise* in place of a future.
+call itself. It then blocks on a `BlockingResult`. That is the call's *promise*: the object that the asyncio client
+completes with the answer, as it would a future.
 
 Three things complicate this:
 - A signal's handler can raise an exception, such as KeyboardInterrupt, anywhere in a thread that has entered. The
-  client's state may then be half changed, so `_give_up` has the client repair it and open a new session.
+  client's state may then be half changed, so `_give_up` has the client repair that state and open a new session.
 - A forked child has no loop thread. `tell_forks(x)` has `x.forked()` called in the child, which starts afresh.
 - If a server runs on this host, a thread can bypass the loop and use that server's Unix socket, the *local socket*
   (`client._local`, see local_route.py). If that fails, the call goes through the loop to a server's port.
@@ -61,7 +62,7 @@ class BlockingResult(Generic[T]):
     def __init__(self, loop: EnteredLoop) -> None:
         self._loop = loop
         self._arrived = loop.make_signal()
-        """A lock that `wait` blocks on until the loop releases it."""
+        """A lock that `wait` blocks on until the loop releases it, with `give`."""
         self._is_done = False
         self._error: BaseException | None = None
         self._result: T
@@ -86,7 +87,7 @@ class BlockingResult(Generic[T]):
         self._loop.give(self._arrived)
 
     def drop(self) -> None:
-        """Mark the call as abandoned by its thread."""
+        """Stop awaiting the answer, without waking the thread. `call.finish` frees the sequence in the session."""
         self._is_done = True
         if self.call is not None:
             self.call.finish()
@@ -100,7 +101,7 @@ class BlockingResult(Generic[T]):
         try:
             raise self._error
         finally:
-            del self  # else the traceback would keep this, and this the traceback
+            del self  # Otherwise the traceback would refer to this object, which refers to the error: a cycle.
 
 
 class AwaitedResult(BlockingResult[T]):
@@ -119,6 +120,7 @@ class AwaitedResult(BlockingResult[T]):
 
     async def outcome(self) -> T:
         """Wait until the result has arrived, and return it."""
+        # Without the shield, cancelling the task would cancel `arrival`, and a late `set_result` would raise.
         await asyncio.shield(self.arrival)
         if self._error is not None:
             raise self._error
@@ -126,7 +128,10 @@ class AwaitedResult(BlockingResult[T]):
 
 
 class _LocalPromise:
-    """The promise of a call that its own thread carries out.  It gets a `BlockingResult` if it goes to the loop."""
+    """The promise of a call over the local socket, whose thread reads the answer itself and so needs no waking.
+
+    If the call has to go through the loop after all, `answer` is set, and this promise passes everything on to it.
+    """
 
     answer: BlockingResult[Any] | None = None
 
@@ -150,7 +155,7 @@ class ClientThread(Generic[C]):
         self.client = client
         self.loop = self._make_loop()
         self._tasks: dict[BlockingResult[None], asyncio.Task[None]] = {}
-        """The tasks created by `start`, by the answer that each completes at its end."""
+        """The tasks that `start` has created, each by its `over`."""
         self._is_last = False
         """Whether the program is exiting, in which case the client is not closed."""
         self.loop.start(self._last)
@@ -174,15 +179,15 @@ class ClientThread(Generic[C]):
             self.loop.end()
 
     def end_last(self) -> None:
-        """Release locks and leases at exit; the end of the process frees the rest."""
+        """Stop the loop at the program's exit. Its tasks release their locks and leases, but the client stays open."""
         self._is_last = True
-        keep_for_ever(self)
+        keep_for_ever(self)  # The garbage collector must not close the sockets either. The end of the process does.
         self.end()
 
     def forked(self) -> None:
         """Disown the loop in a forked child, which has no thread that runs it."""
         _threads.discard(self)
-        keep_for_ever(self)
+        keep_for_ever(self)  # The garbage collector would otherwise close sockets that belong to the parent.
 
     def ask(self, op: str, body: Any, timeout_s: float | None) -> Any:
         """The answer to one call."""
@@ -235,7 +240,11 @@ class ClientThread(Generic[C]):
         return self.client._local.is_ready(self.later)
 
     def read_from_local_server(self, query: bytes, consistency: str, timeout_s: float | None) -> Any:
-        """The answer of this host's server to a query for the store; None if it gives none soon."""
+        """The answer of this host's server to a query for the store; None if it gives none soon.
+
+        The query takes the local socket. If it cannot be sent there, it goes to the same server's port, as a call of
+        the kind OWN.
+        """
         client, query = self.client, query[:]  # MessagePack cannot encode a ForStore, but its slice is plain bytes.
         if client._local.is_ready(self.later):
             # Only tracing needs a `Call` here, because a span belongs to one. `_trace` is None if tracing is off.
@@ -269,9 +278,10 @@ class ClientThread(Generic[C]):
             answer.call, promise.answer = call, answer
             from_port: bytes = self._await(answer, partial(self._go_on, origin))
         except BaseException as error:
-            if promise.answer is None:
+            if promise.answer is None:  # The loop has not taken over.
                 call.promise.set_exception(error)
-                # An interrupt may have come in the middle of the session's counting.
+                # RequestFailed is the server's answer, so only the sequence has to be freed. Any other error may have
+                # interrupted the session's bookkeeping half-way.
                 self.later(call.finish if isinstance(error, RequestFailed) else client._repair)
             elif not promise.done():
                 self.later(self._give_up, promise.answer)
@@ -292,8 +302,11 @@ class ClientThread(Generic[C]):
     ) -> None:
         """Run `work` as a task on the loop, such as one that renews a lease.
 
-        When the task ends, `over` and those `answers` that are still open are completed with None, or with the task's
-        error. The loop's own thread creates the task, because a signal's handler could interrupt this thread half-way.
+        over: completed when the task ends, with None or with the task's error. It also names the task for `stop`.
+        answers: results that the task should complete itself. Those that are still open at its end are treated like
+        `over`.
+
+        The loop's own thread creates the task, because a signal's handler could interrupt this thread half-way.
         """
 
         def ended(task: asyncio.Task[None]) -> None:
@@ -338,6 +351,7 @@ class ClientThread(Generic[C]):
             _threads.discard(self)
 
     async def _end_tasks(self, timeout_s: float | None) -> None:
+        """Cancel the tasks, and wait for them. None is cancelled twice, which would cut short its release of a lock."""
         tasks = list(self._tasks.values())
         for task in tasks:
             if not task.cancelling():
@@ -361,7 +375,11 @@ def give_back() -> None:
 
 @cache
 def _report_when_child_ends(_pid: int) -> None:
-    """Register once in each child of `multiprocessing`, because a forked child skips the hooks of `atexit`."""
+    """In a child of `multiprocessing`, have the last statistics sent at its end, because it skips the hooks of
+    `atexit`.
+
+    The argument is only the key of `@cache`, which makes this run once in each process.
+    """
     util = sys.modules.get("multiprocessing.util")
     if util and hasattr(util, "Finalize") and util.process.parent_process():
         util.Finalize(None, _report_methods, exitpriority=0)
@@ -424,11 +442,12 @@ class BlockingClient(Generic[C]):
         thread = self._current
         if thread is not None and thread.pid == os.getpid() and not thread.loop.is_closed():
             if thread.loop.is_held() and thread.loop.is_interrupted():
-                # The loop stands still until the signal's handler returns, so the handler's calls need another.
+                # The caller is a signal's handler, and has interrupted this thread while it held the loop's lock. That
+                # loop stands still until the handler returns, so the handler's calls need another client.
                 self._spare = self._spare or BlockingClient(self._new_client)
                 return self._spare._thread()
             return thread
-        notice_fork()
+        notice_fork()  # This runs `forked` now, if the process was forked without Python's hooks.
         try:
             with self._opening:
                 if not self.is_open:

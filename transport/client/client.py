@@ -8,8 +8,12 @@ To follow a call, start at `_ask`, which makes a `Call` and a future for its ans
 can take a shortcut such as a read from a server on this host. `_pump` sends the queue to the best server, with several
 calls in one request. `_on_answer` resolves the futures, and `_tick` enforces the deadlines.
 
-Each shortcut has an object of its own, which matches the responses to its requests:
-- `_own_reads` and `_stale_reads` read through the port of the *own server*, which is a server on this host.
+The queue is `_calls`, and `_servers` has the connections, which are called *links*. A call is *lone* if calls come one
+at a time, so that it has no other to share a request with. The *own server* is a server on this host.
+
+Each shortcut has an object of its own:
+- `_own_reads` sends calls of the kind OWN to the own server's port. Their result is None if that server fails.
+- `_stale_reads` sends stale reads there. Its `hand_over` moves the reads that it still has into the ordinary queue.
 - `_local` uses the own server's Unix socket.
 - `_quorum_reads` sends a lone linearizable read to the leader and some followers at once, to save a round trip.
 
@@ -85,6 +89,7 @@ from transport.telemetry import tracing
 
 DEFAULT_ADDRESS: Final = f"127.0.0.1:{DEFAULT_PORT}"
 REFRESH_PAUSE_S: Final = 0.2
+"""The least time between two refreshes of the member list, however often a failure asks for one."""
 
 RECOVERED: Final = "the cluster was recovered, so its latest writes may be missing: read again"
 
@@ -101,7 +106,7 @@ class Client:
     """
 
     _meant: MeantCluster | None = None
-    """The cluster to look for. A process that has no server sets this before the client connects."""
+    """The cluster to look for, or None to take the first that answers. It is set before the client connects."""
 
     def __init__(
         self,
@@ -122,7 +127,7 @@ class Client:
         """The key, with the file from which its successor is read after a rotation."""
         self._timeout_s = _checked_s(timeout_s)
         self._command_kind = SESSION_COMMANDS if exactly_once else COMMANDS
-        """What a command is sent as."""
+        """The kind of call that a command becomes: with a number in a session, or without one."""
         self._trace: Callable[[Call], None] | None = None
         self._limits = limits or CallLimits()
         self._reset()
@@ -156,7 +161,9 @@ class Client:
         """Whether a call of `_resume` is scheduled for the end of a backoff."""
         self._key_check: asyncio.Task[None] | None = None
         self._loop_thread = 0
-        """The id of the thread that runs its event loop, if that is a program's own; otherwise 0."""
+        """The id of the thread that runs the event loop, against which `_ask` checks its caller. It stays 0 under
+        blocking.py, where any thread may enter the loop.
+        """
         self.is_open = False
         """Whether it is connected, or trying to be: from the beginning of the `async with` to its end."""
 
@@ -183,6 +190,7 @@ class Client:
             raise Unreachable(self._why_unreachable()) from None
 
     def _open_here(self) -> None:
+        """Open the client on the running loop, which is the program's own. blocking.py calls `_open` instead."""
         tell_forks(self)
         self._open(asyncio.get_running_loop())
         self._loop_thread = get_ident()
@@ -208,6 +216,7 @@ class Client:
         if not self.is_open:
             return
         self.is_open = False
+        # `_discovery` does not exist if `_open` has failed half-way.
         tasks = [task for task in (getattr(self, "_discovery", None), self._key_check) if task is not None]
         for task in tasks:
             task.cancel()
@@ -220,7 +229,8 @@ class Client:
         self._servers.links.clear()
         self._context.term()
         if tasks:
-            # Last: a caller that is cancelled here has closed everything. `wait` raises nothing that a task ends with.
+            # This comes last, so that everything is closed even if the caller is cancelled here. `wait` does not raise
+            # the errors of the tasks.
             await asyncio.wait(tasks)
 
     def _forget_closed_loop(self) -> None:
@@ -291,16 +301,16 @@ class Client:
         return rows
 
     async def _propose_own(self, command: bytes, timeout_s: float | None) -> bytes:
-        """`propose`, through the port of this host's follower while that proves quicker than the leader's."""
+        """`propose`, through the port of this host's follower while that proves quicker than going to the leader."""
         local = self._local
         link = local.link
-        # Concurrent commands share a request to the leader.  A short timeout has no room for a frozen follower.
+        # Only a lone, small command takes this way, because concurrent commands share a request to the leader. Its
+        # timeout must also leave time to try the leader if the follower is paused.
         is_fit = (
             self._calls.is_lone and len(command) <= LOCAL_BYTES_MAX and (timeout_s or self._timeout_s) > 4 * STALL_S
         )
         leader = self._servers.leader
-        # `is_ready` also starts to prepare the route for later calls. Its circuit breaker says whether the server
-        # works.
+        # `is_ready` says whether the follower has been working. If not, it has the follower probed for later calls.
         if not (is_fit and link and link.address != leader and local.is_ready(self._loop.call_soon_threadsafe)):
             return await self.propose(command, timeout_s=timeout_s)
         began, by_follower = self._loop.time(), local.commit_times.tries_follower()
@@ -316,6 +326,7 @@ class Client:
         return result
 
     def _ask(self, op: str, body: Any, timeout_s: float | None, via: str = "") -> tuple[Call, asyncio.Future[Any]]:
+        """Begin a call, and return it with the future for its answer. via: the server for its first attempt."""
         if not self.is_open:
             raise Unreachable("the client is not connected, or was closed: use it inside an 'async with'")
         if self._loop_thread and (self._loop_thread != get_ident() or not self._loop.is_running()):
@@ -338,7 +349,10 @@ class Client:
         return call
 
     def _begin(self, call: Call) -> None:
-        """Send a call, or queue it.  The client has to be open."""
+        """Send a call by a shortcut, or else queue it. The client has to be open.
+
+        `_asks_own_server`, `_goes_via` and `_asks_quorum` are not mere tests: each sends the call if it returns True.
+        """
         if call.op == OWN:
             self._own_reads.begin(self._loop.time(), call)
         elif (call.op == STALE and self._asks_own_server(call)) or (call.via and self._goes_via(call)):
@@ -361,7 +375,8 @@ class Client:
     def _repair(self) -> None:
         """Resume sending after an exception has interrupted `_begin` at an unknown point."""
         if self.is_open:
-            # A number of the session may be lost, and with it the session's room.
+            # The call may have taken a sequence that it will never finish. The client could then acknowledge nothing
+            # beyond that sequence, and the session would fill up. So the next command opens a new session.
             self._calls.session = None
             self._is_opening = self._pump_due = False
             for link in self._servers.links.values():
@@ -389,9 +404,10 @@ class Client:
 
     def _open_session(self) -> None:
         self._is_opening = True
-        # Random: after a cluster was founded anew, its ids begin anew, and may be those of other clients' sessions.
         promise = self._loop.create_future()
         promise.add_done_callback(self._opened)
+        # The random bytes become part of the session's id. A cluster that is founded anew counts its sessions from 1
+        # again, so without them an old client's id could name another client's session.
         self._begin(self._make_call(SESSION_OPEN, os.urandom(NONCE_BYTES), None, promise))
 
     def _opened(self, promise: asyncio.Future[Any]) -> None:
@@ -442,7 +458,7 @@ class Client:
     def _on_change(self, link: ClientLink) -> None:
         """A connection has come up or has broken."""
         if link.is_up:
-            if link.key is not None and link.key == self._offered_key:
+            if link.key is not None and link.key == self._offered_key:  # A server has accepted the rotated key.
                 self._held_key.key = link.key
                 self._use_key(link.key)
             self._up.set()
@@ -500,7 +516,7 @@ class Client:
             self._tick_soon()
 
     def _successor(self, cluster_id: str) -> str:
-        """The cluster to go on with in place of this one.  Only a client that has a server of its own can know one."""
+        """The id of the cluster that has replaced this one, or "". A subclass whose process has a server can tell."""
         return ""
 
     def _move_to(self, successor: str) -> None:
@@ -517,15 +533,20 @@ class Client:
         """Make this the client's key. A limited key's *grant* names its rights, and goes with each request."""
         self._key = key
         self._offered_key: ClusterKey | None = None
-        """The successor of `_key` that was tried last.  It takes that one's place when a server accepts it."""
+        """What the key file held when `_key` was last refused. It replaces `_key` once a server accepts it."""
         self._failed_key: ClusterKey | None = None
         """A successor that was refused too."""
         grant = self._calls.grant = key.grant if key is not None else None
-        # Calls that share a request are refused together: one without the right to its key would take others along.
+        # A server refuses a request as a whole, so a call that lacks a right would make the others in its batch fail. A
+        # client with a limited key therefore does not batch.
         self._calls.limits = self._limits if grant is None else evolve(self._limits, batch_commands_max=1)
 
     def _next_key(self, refused: ClusterKey | None) -> ClusterKey | None:
-        """The key for a link's next connection.  While both are refused, the key and its successor take turns."""
+        """The key for a link's next connection. refused: the key of its last handshake, if that has failed.
+
+        After `_key` is refused, the link tries its *successor*, which is what the key file holds now. While both are
+        refused, they take turns.
+        """
         if refused is not None and refused == self._key:
             self._offered_key = self._held_key.successor(refused)
             return self._offered_key
@@ -533,6 +554,7 @@ class Client:
         return self._key
 
     def _has_untried_key(self) -> bool:
+        """Whether the key file now holds a key that no server has refused yet."""
         return self._key is not None and self._held_key.successor(self._key) not in (self._key, self._failed_key)
 
     def _check_key_soon(self) -> None:
@@ -555,9 +577,10 @@ class Client:
         link.asks_for_keys = await asks_for_keys(link.where)
         link.refusals = 0
         self._key_check = None
-        # A server asked for keys twice, and a handshake failed in between. So no proxy hung up in a server's absence.
+        # A server was there at two checks, and a handshake failed between them. So the server itself has hung up.
         if asked_before and link.asks_for_keys and not self._up.is_set() and not self._has_untried_key():
-            # Most likely the key was retired. A watch, or a wait for a lock, has no deadline that would tell.
+            # Most likely the key was retired. Without this, a watch or a wait for a lock would hang, because it has no
+            # deadline.
             self._calls.end(TurnedAway(key_error(link.where, self._key)))
 
     def _why_unreachable(self) -> str:

@@ -4,8 +4,12 @@ A link has two ZeroMQ sockets: a DEALER for requests and answers, and a *monitor
 connection has opened or ended.  The event loop watches the descriptors of both.  Such a descriptor signals only once
 for any number of messages, and a send may use up that signal, so the link also looks for answers after each send.
 
-The two functions at the top check by plain TCP whether a server listens at an address. They send the start of ZeroMQ's
-greeting, and need no key.
+The link's states follow from the monitor's events. OPENED says that TCP has connected, and CONNECTED that the handshake
+has succeeded, which sets `is_up`. After DISCONNECTED, the link pauses (`_reconnect`), and then connects again
+(`_dial_again`). `_route` chooses the IP address if the host is a name.
+
+The two functions at the top check by plain TCP whether a server listens at an address. They send ZeroMQ's greeting or
+its start, and need no key.
 """
 
 from __future__ import annotations
@@ -48,6 +52,7 @@ _SIGNATURE: Final = b"\xff" + bytes(8) + b"\x7f"
 _VERSION: Final = b"\x03\x01"
 _MECHANISM: Final = b"CURVE".ljust(20, b"\0")
 _OURS: Final = _SIGNATURE + _VERSION + _MECHANISM + bytes(32)
+"""The 64 bytes of a ZeroMQ greeting that asks for CURVE encryption. A server with a key sends the same mechanism."""
 _PATIENCE_S: Final = 2.0
 
 
@@ -96,12 +101,15 @@ _NOBLOCK: Final = int(zmq.NOBLOCK)
 class ClientLink:
     """Connects when made, and again whenever the connection is lost, until closed.
 
-    ZeroMQ itself only repeats connects that fail. When a connection has ended, this link makes a new one: after a
-    refused handshake ZeroMQ would never try again, or ten times a second.
+    ZeroMQ is left to repeat only the TCP connects that fail. When a connection has ended, this link makes the new one
+    itself, because after a refused handshake ZeroMQ would either never try again, or try ten times a second.
 
-    on_answer(response) is called for every answer, on_change(link) when `is_up` has changed. next_key(refused) gives
-    the key for each new connection; `refused` is that of the last one, if its handshake failed. Raises Unreachable when
-    too few file descriptors are free.
+    on_answer(response): is called for every answer.
+    on_change(link): is called when `is_up` has changed.
+    next_key(refused): returns the key for each new connection, or None to keep the key. `refused` is the last
+    connection's key if its handshake has failed, and otherwise None.
+
+    Raises Unreachable when too few file descriptors are free.
     """
 
     def __init__(
@@ -121,11 +129,13 @@ class ClientLink:
         self.is_up = False
         self.last_error = f"no server answers at {address}"
         self.refusals = 0
-        """How many handshakes in a row the other end has broken off since the client last checked its key."""
+        """How many handshakes in a row the other end has broken off. After a few, client.py calls the function
+        `asks_for_keys`, and resets this.
+        """
         self.asks_for_keys = False
-        """Whether a server wanted a key at that check."""
+        """What that function has last returned."""
         self.other_cluster = ""
-        """What the server has said on this connection, if it is of another cluster than the client."""
+        """The text with which the server has refused this client because it belongs to another cluster, if it has."""
         self.is_on_this_host = False
         self.where = address
         """`address` as an object instead of as text."""
@@ -153,7 +163,7 @@ class ClientLink:
         self._route.connect()
         add_reader(loop, self._fds[0], self._read)
         add_reader(loop, self._fds[1], self.look)
-        # Connecting may have consumed the first report of either.
+        # Connecting may have used up the first signal of either descriptor.
         loop.call_soon(self.look)
 
     def send(self, frame: bytes) -> bool:
@@ -162,7 +172,7 @@ class ClientLink:
             self._socket_send(frame, _NOBLOCK)
         except zmq.ZMQError:
             return False
-        # The fd reports an arrival once, and sending may have consumed the report.
+        # The send may have used up the signal for an answer that has arrived, so the loop would not notice that answer.
         if zmq_poll(self._readable, 0):
             self._read_soon()
         return True
@@ -202,10 +212,10 @@ class ClientLink:
             self._read_soon()
 
     def look(self) -> None:
-        """Check whether the connection has changed."""
+        """Read the waiting answers, and then the monitor's events."""
         if self._closed:
             return
-        # Answers first: what arrived before the connection was lost is not lost.
+        # The answers come first, or the client would resend calls whose answers arrived before the connection broke.
         if self._read_answers():
             self._read_soon()
             self._loop.call_soon(self.look)
@@ -227,7 +237,7 @@ class ClientLink:
             if response.payload == OF_OTHER_CLUSTER and response.code == Code.NO_LEADER:
                 self.other_cluster = response.message
             self._on_answer(response)
-            # Cheaper than a read in vain, which makes an exception.
+            # Polling is cheaper than another `recv`, which would raise an exception if nothing is left.
             if self._closed or not zmq_poll(self._readable, 0):
                 return False
         return True
@@ -252,6 +262,7 @@ class ClientLink:
                 self._is_key_refused = True
                 self.refusals = self.refusals + 1 if has_hung_up else 0
             self._set_up(is_up=not is_lost)
+        # Only the last event counts, because ZeroMQ may have connected again by itself since an earlier loss.
         if is_lost and not self._closed:
             self._reconnect()
 

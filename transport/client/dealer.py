@@ -34,8 +34,9 @@ OPENED: Final = int(zmq.EVENT_CONNECTED)
 CONNECTED: Final = int(zmq.EVENT_HANDSHAKE_SUCCEEDED)
 DISCONNECTED: Final = int(zmq.EVENT_DISCONNECTED)
 HANDSHAKE_FAILED: Final = int(zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL)
+"""A handshake has failed for no known reason, so the next one may succeed."""
 HANDSHAKE_REFUSED: Final = int(zmq.EVENT_HANDSHAKE_FAILED_AUTH)
-"""The handshake failed, and the next one would too; ZeroMQ stops trying."""
+"""The server has rejected the client, and ZeroMQ stops trying."""
 MONITORED: Final = NOT_CONNECTED | CONNECTED | DISCONNECTED | HANDSHAKE_FAILED | HANDSHAKE_REFUSED
 """The events for one_server.py. EVENT_HANDSHAKE_FAILED_PROTOCOL is left out, because with it a damaged packet could
 abort the process (transport/links/sockets.py).
@@ -56,6 +57,7 @@ _CONTEXT_DESCRIPTORS: Final = 5
 _LINK_DESCRIPTORS: Final = 4
 """A socket, the two ends of its monitor, and the connection."""
 _EVENT: Final = struct.Struct("=hi")
+"""The first frame of a monitor's message: the event and its value."""
 
 
 def make_context() -> zmq.SyncContext:
@@ -72,8 +74,9 @@ def check_free(more: int = 0) -> None:
 class _Context(zmq.Context[zmq.SyncSocket]):
     """A ZeroMQ context that is safe to garbage-collect.
 
-    ZeroMQ waits for ever for sockets that are open when their context ends.  pyzmq closes them before, but does not
-    find those that are dropped together with the context.
+    Ending a context blocks for ever if one of its sockets is still open. pyzmq closes the sockets first, but it has
+    only weak references, which are already cleared if the sockets are collected together with the context. So this
+    class keeps strong references.
     """
 
     _opened: tuple[zmq.SyncSocket, ...] = ()
@@ -93,7 +96,7 @@ class _Context(zmq.Context[zmq.SyncSocket]):
 def make_client_socket(
     ctx: zmq.SyncContext, address: Address, key: ClusterKey | None, events: int
 ) -> tuple[zmq.SyncSocket, zmq.SyncSocket]:
-    """A DEALER that is not connected yet, and its monitor for these events. A key's client pair is used.
+    """A DEALER that is not connected yet, and its monitor for these events. With a key, its traffic is encrypted.
 
     Raises Unreachable when too few file descriptors are free.
     """
@@ -121,11 +124,14 @@ def _make_dealer(ctx: zmq.SyncContext, key: ClusterKey | None) -> zmq.SyncSocket
     socket.setsockopt(zmq.IMMEDIATE, 1)
     socket.setsockopt(zmq.MAXMSGSIZE, FRAME_BYTES_MAX + (0 if key is None else CURVE_BYTES))
     socket.setsockopt(zmq.SNDHWM, _SEND_HWM_FRAMES)
-    # With a limit, a heartbeat could abort the process (transport/links/sockets.py).
+    # 0 sets no limit on received frames. At a limit, ZeroMQ stops reading the connection. If the connection is then
+    # reset, the next heartbeat aborts the process.
     socket.setsockopt(zmq.RCVHWM, 0)
     socket.setsockopt(zmq.RECONNECT_IVL, RECONNECT_MS)
     socket.setsockopt(zmq.RECONNECT_IVL_MAX, RECONNECT_MAX_MS)
     socket.setsockopt(zmq.HEARTBEAT_IVL, _HEARTBEAT_MS)
+    # A heartbeat waits behind whole frames, so it gets as long as the largest frame takes on a slow link. TCP's
+    # keepalive, which `notice_silence` turns on, notices a dead host sooner.
     socket.setsockopt(zmq.HEARTBEAT_TIMEOUT, LARGE_FRAME_MS)
     notice_silence(socket, SILENCE_MS)
     socket.setsockopt(zmq.HANDSHAKE_IVL, _HANDSHAKE_MS)

@@ -59,7 +59,7 @@ class EnteredLoop(asyncio.SelectorEventLoop):
         self._running = original("_thread", "allocate_lock")()
         """Held as long as the loop runs."""
         super().__init__(self._make_selector())
-        # In debug mode it would refuse what a thread schedules that has entered.
+        # In debug mode, asyncio refuses `call_soon` from other threads, even from one that has entered.
         self.set_debug(False)
 
     def _make_selector(self) -> Any:
@@ -81,7 +81,7 @@ class EnteredLoop(asyncio.SelectorEventLoop):
                 finally:
                     self.close()
                     self._wake()
-                    self._runner = 0  # the next thread may get the same number
+                    self._runner = 0  # A later thread may get the same id, and `enter` would refuse it.
                     self._running.release()
 
     def end(self) -> None:
@@ -102,7 +102,8 @@ class EnteredLoop(asyncio.SelectorEventLoop):
     def enter(self, function: Callable[..., T], *arguments: Any) -> T:
         """Run a function here and now, as if the loop ran it.  It must not wait."""
         if self.is_held() or threading.get_ident() == self._runner:
-            # Python collects garbage at any moment, also while this thread has the lock.
+            # Only a finalizer gets here, because Python collects garbage at any moment. The loop's state may be half
+            # changed, and the answer could never come while this thread blocks the loop.
             raise RuntimeError(
                 "a blocking client cannot be used in __del__ or a finalizer: close it with a `with` block instead"
             )
@@ -110,16 +111,18 @@ class EnteredLoop(asyncio.SelectorEventLoop):
             with self._entrance:
                 return function(*arguments)
         except BaseException:
-            # Python 3.14 keeps the lock if a signal's handler raises as `with` begins.
+            # Python 3.14 keeps the lock if a signal's handler raises as `with` begins. In all other cases the lock is
+            # released already, which is the RuntimeError.
             with suppress(RuntimeError):
                 self._entrance.release()
             raise
 
     def is_interrupted(self) -> bool:
-        """Whether the lock, which this thread has, was taken by code that a signal's handler has interrupted."""
+        """Whether the caller is a signal's handler that has interrupted `enter`. Ask this only if `is_held()`."""
         if threading.get_ident() == self._runner:
             return False
-        # Other greenlets of the thread run while the handler waits.
+        # Under gevent, other greenlets of this thread run while the handler waits. Their stacks do not show the
+        # interrupted `enter`, so they all count as the handler.
         return hub_of_caller() is not None or has_interrupted(EnteredLoop.enter.__code__)
 
     def give(self, signal: Any) -> None:
@@ -185,14 +188,16 @@ class SocketlessLoop(EnteredLoop):
     _close_self_pipe = _make_self_pipe
 
     def _write_to_self(self) -> None:
-        with suppress(RuntimeError):  # it is ringing already
+        with suppress(RuntimeError):  # The loop has been woken already.
             self._alarm.release()
 
 
 class RestingLoop(EnteredLoop):
     """The loop in uWSGI's master, which must have no thread when it forks (transport/system/forks.py).
 
-    It has one only while a caller waits for a signal or a future, or while `is_busy()`, as for a lock's renewals.
+    The loop has a thread only while it is needed: while a caller waits for a signal or a future, or while `is_busy()`,
+    as during a lock's renewals. Otherwise the loop *rests*, and keeps its sockets and timers. `_resume` starts a new
+    thread for it, and `rest` ends that thread. Once the process is no longer the master, the thread stays.
     """
 
     def __init__(self, is_busy: Callable[[], bool]) -> None:
@@ -216,7 +221,7 @@ class RestingLoop(EnteredLoop):
         in_uwsgi_workers(_resume_loops)
 
     def forked(self) -> None:
-        """In a child: the loop is the parent's."""
+        """In a child: never start a thread for this loop, because the loop belongs to the parent."""
         _resting.discard(self)
 
     def run_for(self, future: Future[Any]) -> None:
@@ -236,7 +241,7 @@ class RestingLoop(EnteredLoop):
                 self._await_thread(-1)
 
     def make_signal(self) -> Any:
-        """A signal whose `acquire` runs the loop."""
+        """A signal whose `acquire` gives the loop a thread for as long as the caller waits."""
         signal = make_signal()
         return SimpleNamespace(acquire=lambda: self._run_during(signal.acquire), release=signal.release)
 
@@ -244,7 +249,7 @@ class RestingLoop(EnteredLoop):
         """Stop the loop, and wait for that if the fork may come next."""
         super().end()
         with self._switch:
-            self._resume()
+            self._resume()  # The cleanup needs a thread too.
             if is_uwsgi_master() and not self.is_held() and threading.get_ident() != self._runner:
                 self._await_thread(_THREAD_END_S)
 
@@ -285,9 +290,11 @@ class RestingLoop(EnteredLoop):
             end.release()
 
     def _await_thread(self, timeout_s: float) -> None:
+        """Wait until the loop's thread has gone. A timeout of -1 waits for ever."""
         if self._thread_end is not None and self._thread_end.acquire(timeout=timeout_s):
             self._thread_end = None
-            # A thread needs the GIL beyond its last line of Python.
+            # A thread still needs the GIL after its last line of Python, so a fork is safe only when it has really
+            # ended.
             self._await_last_steps()
 
 
@@ -317,7 +324,7 @@ def _selector_for(loop: EnteredLoop) -> Any:
             return loop.wait(super().select, timeout)
 
     class WakingSelector(Selector):
-        """Only epoll notices during a wait that a thread which has entered adds or removes a socket."""
+        """Ends the loop's wait when a thread adds or removes a socket. Only epoll notices that during a wait."""
 
         changes = 0
 

@@ -1,6 +1,9 @@
 """How a request to a cluster can fail: one class for each thing that a program may do about it.
 
 `certainly_not_applied` says whether it is safe to send a command again. The exit codes are those of the command line.
+
+Below the classes, `error_of` turns a server's refusal into one of them, and two checks refuse a request that is too
+large before it is sent.
 """
 
 from __future__ import annotations
@@ -134,7 +137,7 @@ def error_of(response: Response) -> ClientError:
 
 
 def check_size(payload: bytes) -> None:
-    """Raise TooLarge for a payload that no server would read: to send it would cost the connection."""
+    """Raise TooLarge for a payload that no server would read. A server closes the connection if it gets one."""
     if len(payload) > PAYLOAD_BYTES_MAX:
         raise TooLarge(f"the request has {len(payload)} bytes; the limit is {PAYLOAD_BYTES_MAX}")
 

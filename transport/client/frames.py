@@ -1,7 +1,9 @@
 """A client's frames: encoding a request and decoding its response.
 
-A request is an *ask*, whose header has the request's id in its field `ask`. If the gateway cannot answer, the server's
-runtime sends an `ErrorReply`, whose header has that id negated. `decode_answer` turns it into an ordinary `Response`.
+A request goes to the server's gateway actor as an *ask*, which is a message that expects a reply. Its header has the
+request's id in the field `ask`. If the gateway cannot answer, because it is not running, its mailbox is full or it
+crashes, the server sends an `ErrorReply` in its place, whose header has that id negated. `decode_answer` turns that
+into an ordinary `Response`.
 """
 
 from __future__ import annotations
@@ -41,11 +43,13 @@ _UNREAD = {"MailboxFull": Code.OVERLOADED}
 
 
 def encode_request(request: Request, origin: FrameOrigin = CLIENT, grant: KeyGrant | None = None) -> bytes:
-    """The frame of a request. It is an ask: if the gateway crashes over it, its server answers that.
+    """The frame of a request.
 
-    origin: from `of_cluster`, if the client knows its cluster. grant: for a client with a limited key file.
+    origin: from `of_cluster`, if the client knows its cluster. Any cluster accepts the default, CLIENT.
+    grant: the rights of a client with a limited key file.
     """
     kind, body = (REQUEST, request) if grant is None else (LIMITED_REQUEST, LimitedRequest(request, grant))
+    # A client is no actor and does not number its frames, so those two fields are "" and 0.
     return pack(Header(PROTOCOL_VERSION, GATEWAY, kind, "", 0, request.id, origin), encode_body(body))
 
 
@@ -69,7 +73,7 @@ def decode_answer(frame: bytes) -> Response:
         return Response(-header.ask, NO_GATEWAY, b"", why)
     if answer.type == OTHER_CLUSTER_ERROR:
         return Response(-header.ask, Code.NO_LEADER, OF_OTHER_CLUSTER, answer.message)
-    # The server's runtime answers in place of the gateway, which has not seen the request, or died over it.
+    # With a full mailbox, the gateway has not seen the request. After any other error, it may have carried it out.
     code = _UNREAD.get(answer.type, Code.OUTCOME_UNKNOWN)
     doubt = IN_DOUBT if code == Code.OUTCOME_UNKNOWN else ""
     return Response(-header.ask, code, b"", answer.message + doubt)

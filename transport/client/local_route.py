@@ -1,8 +1,8 @@
 """The client's side of the local socket (transport/local_socket.py), a short cut to the server on the same host.
 
-An ordinary call from a thread is handed to the client's event loop, and travels through ZeroMQ to the server's port. On
+An ordinary call from a thread goes through the client's event loop, and travels through ZeroMQ to the server's port. On
 the local socket, the calling thread sends the request and waits for the answer by itself. A task uses the socket only
-for local reads, and lets its event loop do the waiting.
+for reads of the server's own copy, and lets its event loop do the waiting.
 
 To use the socket, `LocalRoute` first asks the server's port for a *ticket*, which has the socket's name and a secret.
 `ConnectionPool` then opens connections as threads need them. On each, both sides prove that they know the secret.
@@ -11,8 +11,8 @@ A request is sent only once. If it gets no result, it goes to the port, and a co
 A circuit breaker (own_server.py) then keeps calls off the socket until the server has answered a *probe*, which is an
 empty read through the port.
 
-A connection carries one request at a time, and returns to the pool only with its whole answer read.  So an interrupt
-leaves no answer for another call to find.
+A connection carries one request at a time, and returns to the pool only with its whole answer read. So an interrupt
+leaves no answer for another call to find. An `until` is a deadline on the clock `monotonic`.
 
 A task's commands never use the socket, but they can go through the same server's port. `CommitTimes` measures whether
 that is quicker than going to the leader.
@@ -65,8 +65,12 @@ CONNECTIONS_MAX: Final = 16
 _TASK_BYTES_MAX: Final = 4 << 10
 """The largest request of a task. An idle connection takes that much at once, so a task waits only for the answer."""
 _GRACE_S: Final = 0.1
-"""A gateway refuses a request up to a tick after its deadline, and may then know that nothing was applied."""
+"""How much longer a command waits than the server is told to. The server's refusal comes a little after the deadline,
+and may say that nothing was applied.
+"""
 _TIMES_KEPT: Final = 8
+"""How many commit times are kept for each way. The shortest of them counts, because any single commit can be delayed.
+"""
 _TRIAL_EVERY: Final = 32
 """One commit in so many takes the slower way, in case that has become quicker."""
 _CLEAR_GAIN: Final = 0.85
@@ -83,7 +87,11 @@ _decode_read = decoder(tuple[bytes, int, int])
 
 
 class NotSentError(Exception):
-    """The server has certainly not got the request."""
+    """The server has certainly not got the request.
+
+    With a `__cause__`, the socket is broken, and the route is given up for now. Without one, only this request has to
+    go another way, for example because the pool is full.
+    """
 
 
 class ConnectionPool:
@@ -93,7 +101,9 @@ class ConnectionPool:
         self._ticket = ticket
         self._idle: list[UnixSocket] = []
         self._open: set[ref[UnixSocket]] = set()
-        """All connections, whether idle or in use."""
+        """All connections, whether idle or in use. The references are weak, so that a connection which an interrupted
+        caller has dropped frees its place.
+        """
         self._is_closed = False
         self._grows_from = 0.0
         """After a failure to send, no new connection is opened before this time."""
@@ -119,7 +129,7 @@ class ConnectionPool:
         return _decode_response(answer)
 
     async def ask_from_task(self, body: bytes, until: float) -> Response:
-        """`ask` without blocking the running loop."""
+        """`ask` without blocking the running loop. Its sends get a deadline of 0, so they fail instead of waiting."""
         socket, is_sent = None, False
         try:
             socket = self._take_idle()
@@ -178,12 +188,13 @@ class ConnectionPool:
         return socket
 
     def _greet(self, socket: UnixSocket, challenge: bytes, until: float) -> bytes:
-        """Answer the server's challenge, and return the proof that it must give.
+        """Answer the server's challenge, and return the proof that the server must give in turn.
 
-        Raises OSError, also if another process has taken the name after the server's end.
+        Raises OSError, also if another user has taken the socket's name after the server's end.
         """
         ticket, nonce = self._ticket, os.urandom(NONCE_BYTES)
-        # The proof alone would let another user relay the handshake into a container.
+        # The listener must run as the server's user. Otherwise another user could take the socket's name, and pass both
+        # proofs by relaying them to the real server, such as one in a container.
         if socket.listening_user(ticket.name) != ticket.user:
             raise _socket_error(EACCES)
         _send(socket, nonce + proof(ticket.secret, b"client", challenge + nonce) + ticket.holder, until)
@@ -282,7 +293,8 @@ def _wake(ready: asyncio.Future[None]) -> None:
 class CommitTimes:
     """Whether the commits of tasks are quicker through this host's follower than straight to the leader.
 
-    They save a round trip where the follower commits by itself, and cost its time everywhere.  So both ways are timed.
+    A follower that can tell by itself that an entry is committed answers without waiting for the leader's word, which
+    saves a round trip. But the detour always costs the follower's processor time. So both ways are timed.
     """
 
     def __init__(self) -> None:
@@ -316,7 +328,9 @@ class LocalRoute:
         self.commit_times = CommitTimes()
         self._pool: ConnectionPool | None = None
         self.breaker = CircuitBreaker(is_usable=False, probe_at=inf)
-        """Until the client has a ticket, its probes ask for a ticket."""
+        """Says whether calls may use the socket. Without a ticket they may not, and its probes ask for a ticket.
+        `probe_at=inf` means that it never probes.
+        """
         self._is_wanted = False
         """Whether a caller has ever tried this route. Until then, the client asks for no ticket."""
         self._asked_at = 0.0
@@ -337,7 +351,7 @@ class LocalRoute:
                 self._ask()
 
     def _ask(self) -> None:
-        """Ask for a ticket, or probe a server that is left out."""
+        """Through the port, ask for a ticket. With a ticket, probe whether the server works again."""
         if self.link is not None:
             calls, self._asked_at = self._calls, monotonic()
             self.question = calls.next_id()
@@ -355,17 +369,20 @@ class LocalRoute:
             with suppress(ValueError):
                 ticket = _decode_ticket(response.payload)
                 if ticket is None:
-                    return
-                # Behind a proxy or a tunnel the server only seems to be here.
+                    return  # The server could not open its socket. The next probe asks again.
+                # If the ports differ, a proxy or a tunnel is in between, and the server only seems to be on this host.
                 if ticket.port == self.link.where.port:
                     self._pool, self.breaker = ConnectionPool(ticket), CircuitBreaker()
                     return
-            self.breaker.give_up()
+            self.breaker.give_up()  # The ticket is unreadable or useless, so stop asking.
 
     # --- on any thread ---
 
     def is_ready(self, later: Callable[[Callable[[], None]], object]) -> bool:
-        """Whether the route is worth trying.  If not, it is prepared.  later: has the loop call a function."""
+        """Whether the route is worth trying. If it is not, this has a probe sent when one is due, for later calls.
+
+        later: has the client's loop call a function.
+        """
         if self.breaker.is_usable:
             return True
         self._is_wanted = True
@@ -422,6 +439,7 @@ class LocalRoute:
         (outcome,) = decode_outcomes(response.payload)
         if isinstance(outcome, Failure):
             raise RequestFailed(outcome.why)
+        # Anything else is a marker, such as NOT_NOW, with which the ordinary way knows how to deal.
         return outcome if isinstance(outcome, bytes) else None
 
     def _exchange(self, request: Request, until: float) -> Response:

@@ -1,7 +1,10 @@
-"""Which cluster a process without a server expects.  It knows only addresses, and another cluster may reuse those.
+"""Chooses the cluster of a process that has no server. It knows only addresses, and another cluster may reuse those.
 
-servers.py looks the names up, asks every address for its `status`, and lets this module choose.  Each later request
-has the chosen cluster's id, so a server of another cluster refuses it.  Below, `answers` are the statuses by address.
+servers.py looks the host names up, asks every address for its `status`, and lets this module choose. Each later request
+has the chosen cluster's id, so a server of another cluster refuses it. Below, `answers` are the statuses by address.
+
+A cluster always has an *id*, and may have a *name* that its operator has given it. A restore or a recovery changes the
+id but keeps the name. So the name says which cluster is meant, also across such a change.
 """
 
 from __future__ import annotations
@@ -28,7 +31,8 @@ class MeantCluster:
     A pickled `SyncClient` names this module, this class and its own attribute `_meant`.  Such a pickle may wait in a
     task queue during a deploy, so do not rename them.
 
-    names: those that the cluster may have; two while it is renamed, and none if that is not known.
+    names: the names that the cluster may have. There are two while it is renamed, and none if its name is not known.
+    cluster_id: the cluster that was chosen, or "" before that.
     """
 
     names: frozenset[str] = frozenset()
@@ -43,6 +47,7 @@ class MeantCluster:
         """
         possible = [answer for answer in answers.values() if self.may_be(answer)]
         named = [answer for answer in possible if answer.get("cluster_name") in self.names]
+        # Servers with an expected name outrank those of clusters without a name.
         counts = Counter(str(answer["cluster_id"]) for answer in named or possible)
         # Clusters without a name count only after all answers have come, and none of them has an expected name.
         if not counts or (self.names and not named and not is_final):
@@ -52,9 +57,10 @@ class MeantCluster:
         return cluster_id if 2 * count > asked or (is_final and len(counts) == 1) else ""
 
     def successor(self, answers: Mapping[str, Status]) -> str:
-        """The cluster that a restore or a recovery has put in the place of a lost one; "" if there is none.
+        """The id of the cluster that a restore or a recovery has put in the place of a lost one; "" if there is none.
 
-        Only its name tells such a cluster from a stranger.
+        Only the name tells a successor from an unrelated cluster. So exactly one cluster must have an expected name,
+        and it must be serving. The caller has found that no answer is from the lost cluster.
         """
         named = [
             answer for answer in answers.values() if answer.get("cluster_name") in self.names and self.may_be(answer)
@@ -81,7 +87,7 @@ class MeantCluster:
         )
 
     def hear(self, status: Status) -> None:
-        """Update readiness and name from a server's status.  An empty status means that none has answered."""
+        """Update readiness and name from the status of a server of the chosen cluster. Pass {} if none has answered."""
         self._ready_until = time.monotonic() + READY_S if _serves(status) else 0.0
         if (name := status.get("cluster_name")) and name not in self.names:
             self.names = frozenset({name})
@@ -92,6 +98,7 @@ class MeantCluster:
 
 
 def _serves(status: Status) -> bool:
+    """Whether the cluster takes writes: it has a quorum, may serve, and is not sealed for its final backup."""
     return bool(status.get("quorum") and status.get("serves", True) and not status.get("sealed"))
 
 

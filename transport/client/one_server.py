@@ -1,6 +1,6 @@
 """A blocking client for the command line: one server, one request at a time, and the quickest clear answer.
 
-It does not try again, and imports no event loop: a command has 0.3 s from start to end.
+It never sends a request twice. It imports no event loop, because a shell command has 0.3 s from start to end.
 
 Most of this file finds out quickly why a connection fails, which ZeroMQ does not say. The socket's *monitor* reports
 the outcome of each handshake, and a plain TCP connect shows whether anything listens at the address.
@@ -99,6 +99,7 @@ class OneServerClient:
     def _open(self) -> None:
         self._socket, self._monitor = make_client_socket(self._context, self._address, self._key, MONITORED)
         self._dialled = False
+        """Whether this socket has been told to connect. Each further attempt gets a new socket."""
         self._connected = False
 
     def _shut(self) -> None:
@@ -161,18 +162,18 @@ class OneServerClient:
         answer = self._try_tcp(deadline)
         while not self._connected:
             tried.add(answer.at)
-            # The last of the host's addresses gets all the remaining time.
+            # `answer.addresses` is how many addresses the host has. The last of them gets all the remaining time.
             wait_s = inf if len(tried) == answer.addresses else answer.handshake_s
             try:
                 self._connect_to(answer.at, min(deadline, time.monotonic() + wait_s))
             except Unreachable:
                 answer = self._try_tcp(deadline, tried)
-                if answer.at in tried:
+                if answer.at in tried:  # The probe prefers untried addresses, so none of those answers.
                     raise
 
     def _dial(self, address: Address) -> None:
         if self._dialled:
-            # With a new socket: ZeroMQ may have given up for good, and the old monitor has old events.
+            # Take a new socket, because ZeroMQ may have given up on the old one, whose monitor also has old events.
             self._shut()
             self._open()
         self._dialled = True
@@ -182,9 +183,13 @@ class OneServerClient:
     def _connect_to(self, address: Address, deadline: float) -> None:
         """Connect to one IP address, and wait for the handshake.
 
-        Raises TurnedAway if the server refuses the handshake or if it fails repeatedly, and Unreachable if nothing
-        answers. A failed handshake is usually reported twice, as HANDSHAKE_FAILED and then as DISCONNECTED.
-        `has_reason` says that the first report has just come, so that the failure is counted only once.
+        Each round takes one event of the monitor:
+        - CONNECTED is success, and HANDSHAKE_REFUSED raises TurnedAway.
+        - HANDSHAKE_FAILED counts a failure, and ZeroMQ tries again by itself. A DISCONNECTED usually follows, and
+          `has_reason` keeps that from being counted too.
+        - Any other DISCONNECTED counts a failure, and dials again. FAILED_HANDSHAKES_MAX failures raise TurnedAway.
+        - The first other event, or a silence of TRY_TCP_AFTER_S, leads to one plain TCP connect, which raises
+          Unreachable if nothing listens. After that, silence until the deadline raises Unreachable.
         """
         self._dial(address)
         has_tried_tcp = False
@@ -246,7 +251,7 @@ class OneServerClient:
         poller.register(self._monitor, zmq.POLLIN)
         while (remaining_s := deadline - time.monotonic()) > 0:
             ready = dict(poller.poll(round(remaining_s * 1000) + 1))
-            # The answer first: it may have arrived just before the connection went.
+            # Look for the answer first, because it may have arrived just before the connection broke.
             if self._socket in ready:
                 answered, value = self._take_answer(request)
                 if answered:
@@ -273,6 +278,7 @@ class OneServerClient:
         return True, decode_payload(response.payload)
 
     def _unanswered(self, request: Request, why: str) -> ClientError:
+        """The error for a request without an answer. Its outcome is in doubt unless repeating it does no harm."""
         if operation(request.op).is_repeatable:
             return Unreachable(f"{self._address}: {why}")
         return OutcomeUnknown(f"{self._address}: {why}{IN_DOUBT}")

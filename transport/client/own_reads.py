@@ -1,10 +1,11 @@
-"""Reads through the port of the server on the client's own host, while own_server.py allows that.
+"""Reads through the port of the *own server*, which is a server on the client's host that own_server.py has chosen.
 
 A read is sent only once. If it is refused or late, its result is None, and the caller asks the leader. These reads
-bypass requests.py, because their refusals must not pause other calls or make the client doubt the leader.
+bypass the queue of requests.py, because their refusals must not pause other calls or make the client doubt the leader.
 
 After such a failure, a circuit breaker ends all reads with None at once, until the server has answered a *probe*. A
-probe is a linearizable copy of a caller's read, for which nobody waits.
+probe is a copy of a caller's read, for which nobody waits. It is linearizable, so its answer also shows that the server
+is in touch with the leader.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ OWN: Final = "own"
 
 
 _decode_answer = decoder(tuple[bytes, int, int])
+"""Decodes the answer to a read, whose first item is the value."""
 
 
 class _SentRead(NamedTuple):
@@ -33,7 +35,9 @@ class _SentRead(NamedTuple):
     ends: float
     """When the caller stops waiting."""
     due: float
-    """When the server counts as silent. A caller's short timeout does not bring that forward."""
+    """When the server counts as silent. That is later than `ends` if the caller's timeout is short, which is not the
+    server's fault.
+    """
 
 
 class OwnReads:
@@ -47,7 +51,7 @@ class OwnReads:
         """The reads that await an answer, by the id of their request."""
         self._breaker = CircuitBreaker()
         self._trip_s = 0.0
-        """How long its last linearizable read took."""
+        """How long the server's last linearizable read took."""
 
     def use(self, address: str) -> None:
         """Send further reads to this server, or to no server if the address is empty."""
@@ -63,7 +67,7 @@ class OwnReads:
             patience_s = own_server.PATIENCE_S
             if is_linearizable:
                 patience_s += 2 * self._trip_s  # The server has to ask the leader.
-            # Most of a short timeout is left for the leader.
+            # Wait for at most a quarter of the timeout, so that the caller still has time to ask the leader.
             ends = now + min(patience_s, (call.deadline - now) / 4)
             if self._send(bytes(call.body), _SentRead(call, is_linearizable, now, ends, now + patience_s), patience_s):
                 return
@@ -73,6 +77,7 @@ class OwnReads:
 
     def _send(self, payload: bytes, asked: _SentRead, timeout_s: float) -> bool:
         calls, traces = self._calls, asked.call.traces if asked.call else ()
+        # The last two arguments are `user` and `for_store`.
         request = Request(calls.next_id(), "read", payload, max(1, round(timeout_s * 1000)), traces, "", True)
         if not calls.send(self.address, encode_request(request, calls.origin, calls.grant)):
             return False
@@ -87,7 +92,7 @@ class OwnReads:
         except ValueError:
             answer = None
         if answer is None:
-            if response.code not in CALLERS_FAULTS:
+            if response.code not in CALLERS_FAULTS:  # A missing right, for example, is not the server's fault.
                 self._breaker.refused(now)
         elif is_linearizable:
             self._breaker.worked()
@@ -95,7 +100,7 @@ class OwnReads:
         _finish(call, answer)
 
     def expire(self, now: float) -> None:
-        """End the reads that have waited too long, and leave out a server that is overdue."""
+        """End the reads that have waited too long with None, and stop using the server if it is silent."""
         for number, asked in [*self.asked.items()]:
             if asked.due <= now:
                 del self.asked[number]

@@ -1,12 +1,14 @@
 """Makes a lone linearizable read in one round trip, by asking the leader and enough followers at the same time.
 
 A leader usually has to confirm with a majority that it still leads, before it answers a read. Here the client collects
-that evidence itself: each server reports its term, and the leader also sends the value. transport/protocol.py says why
-those *attestations* confirm the read.
+that evidence itself: each server reports its term in an *attestation*, and the leader also sends the value. If a
+majority is still in the leader's term, no later leader was elected before the read began, so the value is up to date.
+transport/protocol.py has the whole argument.
 
 Only a read that comes alone goes this way, because the leader confirms many reads at once more cheaply. Reads on a slow
-link do not either, because the next attempt would begin before the first value has arrived. If anything goes wrong,
-such as a paused follower or a deposed leader, the read is sent the usual way, and so are those of the next `PAUSE_S`.
+link do not go this way either, because `PATIENCE_S` would run out while the value is still on its way. If anything goes
+wrong, such as a paused follower or a deposed leader, the read is sent the usual way, and so are the reads of about the
+next `PAUSE_S`.
 """
 
 from __future__ import annotations
@@ -37,11 +39,13 @@ class QuorumReads:
 
     def begin(self, now: float, call: Call, leader: str, followers: Sequence[str]) -> bool:
         """Ask these servers, by their addresses; False when that is not possible."""
+        # `pace_s` is how long the client's recent requests took.
         if now < self._pause_until or call.deadline <= now or self._calls.pace_s > PATIENCE_S / 2:
             return False
         ends = min(call.deadline, now + PATIENCE_S)
         read = _QuorumRead(self, call, 1 + len(followers), ends + PAUSE_S)
         for address in (leader, *followers):
+            # Each server gets a call of its own, whose promise reports to `read`.
             asked = Call(ATTESTED, call.body, ends, _AnswerPromise(read), call.for_store, traces=call.traces)
             if not self._calls.send_to(now, address, [asked]):
                 # The caller sends the read the usual way.
@@ -57,7 +61,13 @@ class QuorumReads:
 
 @define(eq=False)
 class _QuorumRead:
-    """One query in flight.  attestations: the servers' reports of their terms.  leader: the leader's report."""
+    """One query in flight.
+
+    outstanding: how many servers have yet to answer. It is set to 0 once the read is decided, so that later answers are
+    ignored.
+    pause_until: until when reads go the usual way if this one fails.
+    leader, value: the attestation and the answer of the server that leads in the highest term.
+    """
 
     reads: QuorumReads
     call: Call

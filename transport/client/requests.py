@@ -9,20 +9,20 @@ three keys at once, `flush` gives them the sequences 7, 8 and 9 of the client's 
 If that server dies, `lost` queues them again, and the next `flush` sends them to another server with the same
 sequences. The cluster applies each sequence only once (storage/sessions.py).
 
-1. A call is under way on one server at a time, in a request whose number is used once. If the server keeps quiet, the
-   call is sent to another one. The first answer counts, whichever server gives it.
+1. Each attempt goes to one server, in a request with a new id. If that server keeps quiet, the call is sent to another
+   one. The first answer counts, even if it is the late answer to an earlier attempt.
 2. A call that was certainly not carried out is sent again after a pause, until its deadline.
 3. A call that may have been carried out is sent again only if that does no harm: it changes nothing, or it is a command
    of a session and keeps its sequence. Any other ends as OutcomeUnknown.
 4. A call that was never sent before its deadline was certainly not carried out.
 5. How long a server may keep quiet depends on the bytes that have to travel, and on how long recent answers took: on a
-   slow link, a second copy would only delay the first. Each further attempt gets twice the time. Watches are sent in
-   attempts too: an answer that takes longer than one attempt would otherwise be thrown away, and so would the next.
+   slow link, a second copy would only delay the first. On a fast link it is two seconds, and it doubles after each
+   silence. The time of a watch doubles too, or a large answer could be too late for every attempt.
 6. A command that finds its session expired at its first attempt gets a number in the next session. One that may have
    been applied ends as SessionExpired: under another number it could be applied twice.
 
-On a fast link a server may keep quiet for two seconds. A refusal after an attempt of unknown outcome leaves the outcome
-unknown.
+A refusal says only that the latest attempt had no effect. If an earlier attempt may have been applied, the call's
+outcome stays unknown.
 """
 
 from __future__ import annotations
@@ -142,7 +142,7 @@ _PACE_FACTOR: Final = 2.0
 _PACE_MAX_S: Final = 10.0
 """The cap on the latency estimate: a server that took longer was paused, not slow."""
 _PACE_KEPT: Final = 0.8
-"""The decay of the latency estimate at each quick answer."""
+"""Each quick answer multiplies the latency estimate, `pace_s`, by this."""
 
 
 @public
@@ -216,7 +216,8 @@ class Promise(Protocol):
 class Call(msgspec.Struct, eq=False):
     """One command, one query, or one question.
 
-    op: one of the kinds above, or the name of an operation.
+    op: the call's *kind*. That is COMMANDS or SESSION_COMMANDS for a command, the consistency for a query, ATTESTED for
+    one server's share in a read of quorum_reads.py, and the operation's name for a question.
     body: the command, the query, or the operation's arguments, as `checked_body` returns them.
     promise: gets the answer or the error.
     for_store: whether the body is meant for the key-value store, and not for a program's own state machine.
@@ -224,7 +225,7 @@ class Call(msgspec.Struct, eq=False):
     sequence: the command's number in `session`, from its first attempt on.
     may_be_applied: whether an attempt may have been carried out without an answer.
     silences: how many attempts had no answer in time.
-    last_error: why the latest attempt was certainly not carried out.
+    last_error: the latest error with which a server has answered, and after which the call was queued again.
     via: the server for the first attempt of a command, if that is not to be the leader.
     """
 
@@ -242,7 +243,7 @@ class Call(msgspec.Struct, eq=False):
     via: str = ""
 
     def finish(self) -> None:
-        """Retire the call: its answer is no longer awaited."""
+        """Retire the call's sequence, so that the next request lets the cluster forget its answer."""
         if self.session is not None:
             self.session.finish(self.sequence)
 
@@ -252,7 +253,7 @@ class Call(msgspec.Struct, eq=False):
             self.promise.set_exception(error)
 
     def refuse(self, error: ClientError) -> None:
-        """Fail a call that was refused or never sent.  An earlier attempt may have been applied."""
+        """Fail a call that was refused or never sent, but as OutcomeUnknown if an earlier attempt may be applied."""
         if self.may_be_applied and self.op == SESSION_COMMANDS and error.certainly_not_applied:
             # The server's text is about the latest attempt alone.
             why = str(error).replace(NOTHING_CHANGED, "")
@@ -272,14 +273,14 @@ def checked_body(op: str, body: Any) -> Any:
     """
     if op in _BATCHED:
         if type(body) is ForStore:
-            body = body[:]  # plain bytes
+            body = body[:]  # MessagePack cannot encode this subclass of bytes, but its slice is plain bytes.
         elif type(body) is not bytes:
             raise TypeError(f"a command or query must be bytes, not {type(body).__name__}")
         if len(body) > COMMAND_BYTES_MAX:
             check_command(body)
         return body
     try:
-        encode_payload(op)
+        encode_payload(op)  # This only checks that the name can be encoded.
         arguments = encode_payload(body)
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
         raise TypeError(f"{shortened(str(op))} cannot be called with these arguments: {error}") from None
@@ -358,10 +359,11 @@ def _is_result(call: Call, value: Any) -> bool:
 class _Sent(msgspec.Struct):
     """A request that was sent and not answered.
 
-    size: its bytes.
-    due: by then even a slow link has carried it, and what was sent before it.
-    ends: the end of this attempt.
-    to_leader: whether the server was taken for the leader.
+    size: the bytes of its payload.
+    started: when it was sent.
+    due: by when even a slow link has carried it, and all that was sent before it. Silence until then means nothing.
+    ends: when the client stops waiting for this attempt.
+    to_leader: whether the client believed that the server leads.
     """
 
     address: str
@@ -413,7 +415,8 @@ class PendingCalls:
     _under_way: int = field(default=0, init=False)
     """How many commands and queries the requests in `_sent` carry."""
     _bytes_under_way: dict[str, int] = field(factory=lambda: dict.fromkeys(_BATCHED, 0), init=False)
-    """By kind, so that reads go past large writes."""
+    """The unanswered bytes of commands and queries. Each kind has its own limit, so that large writes hold up no reads.
+    """
     _batch_bytes_max: int = field(init=False)
     _last_id: int = field(default=0, init=False)
     _attested: int = field(default=0, init=False)
@@ -517,7 +520,7 @@ class PendingCalls:
                     return
 
     def _sort_queues(self) -> None:
-        """Few calls will get through: put those for leases first, then the oldest."""
+        """Few calls get through the rate limit, so put those for leases first, then the oldest."""
         self._is_over_rate = False
         for queue in self._queues.values():
             calls = sorted(queue, key=_urgency)
@@ -530,7 +533,7 @@ class PendingCalls:
         return self._last_id
 
     def number(self, call: Call) -> bytes | None:
-        """Give a command its sequence ahead of the queue; returns its payload.  None if it has to queue."""
+        """Give a command its sequence, for a shortcut past the queue. Returns its payload, or None to queue it."""
         session = self.session
         if call.op != SESSION_COMMANDS or session is None or session.room <= 0:
             return None
@@ -555,6 +558,8 @@ class PendingCalls:
         timeout_s = ends - now
         if first.op in _IN_ATTEMPTS:
             attempt_s = travel_s + self.limits.attempt_s * 2.0**silences
+            # The server gets the attempt's time, or else what is left without the margin. The margin takes at most half
+            # of a very short timeout.
             timeout_s = min(attempt_s, max(timeout_s - _ANSWER_MARGIN_S, timeout_s / 2))
             ends = min(ends, now + timeout_s + _ATTEMPT_GRACE_S)
         elif first.op == WATCH:
@@ -585,7 +590,7 @@ class PendingCalls:
     def _room(self, queue: deque[Call]) -> int:
         """How many calls of a queue may leave in one request now."""
         if queue is self._questions:
-            return 1  # however many are under way: a watch waits long
+            return 1  # Questions have no limit, because watches stay under way for long and would block the others.
         if self._bytes_under_way[queue[0].op] >= BYTES_UNDER_WAY_MAX:
             return 0
         return min(self.limits.batch_commands_max, self.limits.under_way_max - self._under_way)
@@ -623,7 +628,7 @@ class PendingCalls:
     def answered(self, now: float, response: Response) -> str:
         """Handle a response. Returns the address of its server if the client should try another one, and else ""."""
         sent = self._take_sent(response.id)
-        if sent is None:
+        if sent is None:  # Its attempt is over. A late success still counts, but a late error does not.
             if response.id in self._late and response.code == Code.OK:
                 self._deliver_late(now, self._late.pop(response.id), response.payload)
             return ""
@@ -639,7 +644,8 @@ class PendingCalls:
             self._is_over_rate, self._paused_until = True, now + _OVER_RATE_PAUSE_S
             return ""
         if response.code == Code.OUTCOME_UNKNOWN and sent.calls[0].op in _REPEATED:
-            # The gateway has crashed, or lost its leader. Another one can be asked, or this one once it is back.
+            # The gateway has crashed, or lost its leader. Another one can be asked, or this one once it is back. If it
+            # has used up the time of the attempt, that counts as a silence, so the next attempt gets longer.
             is_slow = now >= sent.ends - _ATTEMPT_GRACE_S
             for call in sent.calls:
                 call.may_be_applied = True
@@ -684,16 +690,16 @@ class PendingCalls:
         for call, value in zip(sent.calls, values, strict=True):
             if call.promise.done():
                 continue
-            if type(value) is bytes or _is_result(call, value):  # the usual case needs no call
+            if type(value) is bytes or _is_result(call, value):  # The first test only saves a function call.
                 call.promise.set_result(value)
             elif isinstance(value, Failure):
                 call.fail(RequestFailed(value.why))
             elif value == NOT_NOW:
                 not_now.append(call)
-            else:
+            else:  # The marker says that this client has acknowledged the sequence already.
                 call.give_up(f"{sent.address} no longer has the answer to this command")
         if not_now and not_now[0].op in _READS:
-            # One answer has room for so many values; the rest is asked for at once.
+            # The response had no room for these values. The server is not overloaded, so no pause is needed.
             self._retry(not_now)
         elif not_now:
             too_many = "this client is over the server's --rate-limit, or too many of its results are unacknowledged"
@@ -728,11 +734,11 @@ class PendingCalls:
     # --- trying again, and giving up ----------------------------------------------------------------------------------
 
     def lost(self, address: str, why: str) -> None:
-        """The connection to a server is gone, and with it every answer that was to come."""
+        """The connection to a server is gone. Queue its calls again where that is safe, and fail the others."""
         self._retry_sent(address, lambda _: True)
         for number in [number for number, sent in self._late.items() if sent.address == address]:
             del self._late[number]
-        # What is left must not be sent twice.
+        # The requests that `_retry_sent` has left must not be sent twice.
         for number, sent in (self._sent | self._watches).items():
             if sent.address == address:
                 self._take_sent(number)
@@ -740,9 +746,10 @@ class PendingCalls:
                     call.give_up(f"{address}: {why} before the answer came")
 
     def leave(self, now: float, address: str) -> None:
-        """Requeue this server's overdue calls, because another server leads.
+        """Requeue this server's overdue calls, because the client has learned that the server does not lead.
 
-        If this one was asked as the leader, it leads no more. From any other, an answer over a slow link is waited for.
+        A request that was sent to it as the leader is overdue STALL_S after it was sent, because a deposed leader may
+        never answer. Any other request also gets the time that a slow link needs.
         """
         self._retry_sent(address, lambda sent: now - (sent.started if sent.to_leader else sent.due) > STALL_S)
 
@@ -755,6 +762,7 @@ class PendingCalls:
             self._expire_queued(now, why_unsent)
         silent: set[str] = set()
         watches = {}
+        # Only the watches whose attempt is over are looked at, and only when there can be any.
         if now >= self._watches_end:
             watches = {number: sent for number, sent in self._watches.items() if sent.ends <= now}
             self._watches_end = min((sent.ends for sent in self._watches.values() if sent.ends > now), default=inf)
@@ -768,6 +776,7 @@ class PendingCalls:
                 for call in sent.calls:
                     call.silences += 1
                 self._retry(sent.calls)
+            # Before `due`, the request may still be on its way, so the server is not to blame for a short timeout.
             if sent.due <= now and (sent.ends <= now or over):
                 silent.add(sent.address)
         for number, sent in list(self._late.items()):
@@ -776,6 +785,7 @@ class PendingCalls:
         return silent
 
     def _expire_queued(self, now: float, why_unsent: str) -> None:
+        """Fail the queued calls that are past their deadline, each with the most telling error that is known."""
         for queue in self._all_queues:
             over = [call for call in queue if call.deadline <= now]
             if not over:

@@ -4,16 +4,21 @@ A client starts with the addresses that it was given, which are its *seeds*. It 
 connects to them too, and prefers the leader. It asks again every few seconds, and whenever a server fails.
 
 A seed is often not the address that its server advertises. For example, a server that binds 0.0.0.0 is 127.0.0.1 to the
-programs on its host. The client then has two connections to that server. `leader`, `followers` and `on_this_host` all
-name the same connection, so you can compare them. Calls for the leader or a quorum take the `route_to` that server.
+programs on its host. The client then has two connections, or *links*, to that server. Each has its own `address`, and
+both have the same `advertised`. `_address_for` chooses one of them to stand for the server in `leader`, `followers` and
+`on_this_host`, so you can compare those. But calls for the leader or a quorum take the link that `route_to` returns,
+which is the advertised one if it works.
 
 Once a client knows the id of its cluster, it names that id in every request, and servers of other clusters refuse those
 requests. Until then, the `origin` of its calls is `CLIENT`. Most clients belong to the first cluster that answers. A
 process without a server of its own instead searches its seeds for the cluster that it expects (meant_cluster.py).
 
-So `update` has two modes. Without `_expected`, it only refreshes the members (`_refresh`). With `_expected`, it also
-searches the seeds whenever no server knows a leader (`_keep_to`). A server is *stalled* if it has owed an answer for
-`STALL_S`, as a paused process does. Its overdue calls then go to the leader, and the other servers are asked who leads.
+So `update`, which the client calls in a loop, has two modes. Without `_expected`, it only refreshes the members
+(`_refresh`). With `_expected`, it also searches the seeds whenever no server knows a leader (`_keep_to`). Either mode
+may find a *successor*, which is a cluster that a restore or a recovery has put in the place of the client's.
+
+A server is *stalled* if it has owed an answer for `STALL_S`, as a paused process does. The other servers are then asked
+who leads, and the stalled server's overdue calls go to that leader.
 """
 
 from __future__ import annotations
@@ -45,6 +50,7 @@ from transport.wire import CLIENT
 
 LINKS_MAX: Final = 16
 TICK_S: Final = 0.05
+"""How often the client checks its deadlines while a call is waiting."""
 
 REFRESH_S: Final = 5.0
 """How often an idle client refreshes the member list and the leader."""
@@ -57,13 +63,17 @@ SEARCH_S: Final = 2.0
 """How long a search waits for the addresses that do not answer."""
 
 _BOTH_FAMILIES: Final = Address("::", DEFAULT_PORT)
+"""With this as its `bind`, `servers_of` returns both the IPv4 and the IPv6 addresses of a name."""
 _REACHABLE: Final = frozenset({"alive", "suspect", "leaving"})
 
 
 class KnownServers:
     """The servers that one client knows, and its connections to them.
 
-    The client sends its queued calls after `pump_soon`, and checks their deadlines after `tick_soon`.
+    new_link: opens a connection.
+    pump_soon: has the client send its queued calls.
+    tick_soon: has the client check their deadlines.
+    on_members: is called after each member list that a server has sent.
     """
 
     def __init__(
@@ -88,9 +98,11 @@ class KnownServers:
         self.followers: list[str] = []
         """Addresses of the other voters."""
         self._preferred = ""
-        """The server that was asked last."""
+        """The server that gets the calls while no leader is known. It is the one that was asked last, until that one
+        fails.
+        """
         self._replaced_at = inf
-        """Since when only servers of another cluster are connected."""
+        """Since when only servers of another cluster are connected, or inf if that is not so."""
         self.found: dict[str, Status] = {}
         """The answers to the latest search, by address."""
         self._question: tuple[str, Call] | None = None
@@ -125,7 +137,10 @@ class KnownServers:
         return None
 
     def route_to(self, address: str) -> str:
-        """The server's advertised address if that works, because a seed may be a port forward, which can freeze."""
+        """The address for calls to the server behind `address`: its advertised address if that works.
+
+        A seed may be a port forward, which can freeze while the server is well.
+        """
         link = self.links.get(address)
         direct = link and self.links.get(link.advertised)
         return direct.address if direct and direct.is_up else address
@@ -139,7 +154,7 @@ class KnownServers:
         return sorted(working, key=lambda link: (link is not local, link.address != self._preferred))
 
     def on_this_host(self) -> list[ClientLink]:
-        """Return the connected servers on this host. If the program has named such servers, only those count."""
+        """One working connection to each server on this host. If a seed is on this host, only seeds count."""
         if self._calls.origin is CLIENT:
             return []  # Until the client knows its cluster, a server of another cluster would not refuse its reads.
         here = [link for link in self.links.values() if link.is_on_this_host]
@@ -166,7 +181,8 @@ class KnownServers:
     def refused(self, address: str, why: str) -> None:
         """Turn to another server after this server has refused a request."""
         if self._expected is not None and self._question and self._question[0] == address:
-            # Strangers at all known addresses would delay the search by a timeout each.
+            # A refused question would be retried until its timeout. If servers of another cluster have taken over all
+            # known addresses, each of them would delay the search by that long.
             self._question[1].fail(NoLeader(why))
         if address == self._preferred:
             self._prefer_another_server()
@@ -177,7 +193,7 @@ class KnownServers:
             if self._calls.should_speak(now, link.address):
                 link.give_up_silent()
         if self._preferred in self._calls.expire(now, why_unreachable()):
-            # A server that stands still keeps its connections.
+            # `expire` returns the silent servers. A paused server keeps its connections, so nothing else would tell.
             self._prefer_another_server()
         if any(map(self._is_stalled, self.links)):
             self.look_around.set()
@@ -195,12 +211,13 @@ class KnownServers:
     def check_cluster(self, now: float) -> None:
         """End all calls if another cluster has replaced the client's cluster, because a watch would wait for ever."""
         # `other_cluster` is the text with which a server of another cluster has refused this client, or "".
-        said = [link.other_cluster for link in self.links.values() if link.is_up]
+        refusals = [link.other_cluster for link in self.links.values() if link.is_up]
+        # A client that searches may still find its cluster or a successor, so it usually lets its calls wait.
         if self._expected is not None and not self._is_place_taken(self._expected):
-            said = []
-        self._replaced_at = min(self._replaced_at, now) if said and all(said) else inf
+            refusals = []
+        self._replaced_at = min(self._replaced_at, now) if refusals and all(refusals) else inf
         if now >= self._replaced_at + REPLACED_S:
-            why = f"the cluster was replaced, for example by a restore or a recovery ({said[0]})"
+            why = f"the cluster was replaced, for example by a restore or a recovery ({refusals[0]})"
             advice = "restart the program, or make a new client"
             if self._expected is not None:
                 advice += (
@@ -229,7 +246,10 @@ class KnownServers:
         return "; ".join(errors[:3]) or "no server took the request in time"
 
     async def update(self, successor_of: Callable[[str], str]) -> str:
-        """Refresh the members when that is due. Return the id of a cluster to which the client must move, or ""."""
+        """Refresh the members when that is due. Return the id of a cluster to which the client must move, or "".
+
+        successor_of(cluster_id): that id, if a server in this process knows one. It is used only without `_expected`.
+        """
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(REFRESH_S if self._expected is None else EXPECTED_REFRESH_S):
                 await self.look_around.wait()
@@ -245,7 +265,8 @@ class KnownServers:
         up = [link for link in self.links.values() if link.is_up]
         # A server that stands still would only use up the time.
         lively = self._without_stalled(up) or up
-        # The preferred server comes last of its cluster: it may be the one that is failing, and not know.
+        # Servers of another cluster come last. Before them comes the preferred server, because it may be a deposed
+        # leader that does not know it yet.
         for link in sorted(lively, key=lambda link: (bool(link.other_cluster), self._is_preferred_server(link))):
             if await self._learn_from(link.address):
                 return link.address
@@ -258,7 +279,7 @@ class KnownServers:
             with contextlib.suppress(ClientError):
                 expected.hear(await self._ask_server(leader.address if leader and leader.is_up else address, "status"))
             return ""
-        expected.hear({})
+        expected.hear({})  # No server knows a leader, so the cluster does not count as ready.
         own = self._calls.origin.cluster_id
         if chosen := await self._search(expected, own):
             if not own:
@@ -318,7 +339,7 @@ class KnownServers:
         """Take over the members that one server knows. Returns whether it knows a leader."""
         try:
             if self._calls.origin is CLIENT:
-                # The first cluster that answers is the client's: a server that is begun anew may be of another one.
+                # Keep to the first cluster that answers, because a server that is set up anew may be of another one.
                 cluster_id = (await self._ask_server(address, "status")).get("cluster_id")
                 self._calls.origin = of_cluster(cluster_id) if cluster_id else CLIENT
             rows = await self._ask_members(address)
@@ -336,7 +357,7 @@ class KnownServers:
                 with contextlib.suppress(ClientError):
                     await self._ask_members(link.address)
                 if link.advertised in listed:
-                    self.look_around.set()
+                    self.look_around.set()  # The next refresh can then name that member by this link.
 
     async def _ask_members(self, address: str) -> Sequence[Mapping[str, Any]]:
         """Ask a server for its members, and note which of them is the server itself."""
@@ -371,7 +392,8 @@ class KnownServers:
         known = {row["address"] for row in live} | {str(seed) for seed in self._seeds}
         leaders = [str(row["address"]) for row in live if row["role"] == "leader"]
         for address, link in [*self.links.items()]:
-            # A server without a leader may be cut off. The servers that it calls failed are then the cluster.
+            # A server that knows no leader may be cut off, and the servers that it calls failed may be the majority.
+            # So its list closes no working connection.
             if address not in known and (leaders or not link.is_up):
                 self._close_link(address)
         for row in live:
@@ -386,7 +408,8 @@ class KnownServers:
             self._resend_stalled()
             self._pump_soon()
         elif self._is_stalled(old_leader):
-            # It leads no more. The others keep calls until they have a leader, which saves waiting for its name.
+            # The old leader is silent, and this server knows no leader. Send the calls to another server now, because
+            # servers hold calls until there is a leader. That is quicker than waiting to learn the new leader's name.
             self._prefer_another_server()
             self._calls.leave(self._loop.time(), old_leader)
             self._pump_soon()
@@ -418,7 +441,7 @@ class KnownServers:
             except Unreachable:
                 if not self.links:
                     raise
-                return  # the other connections have to do, until the client looks around again
+                return  # Descriptors are short, so the other connections have to do until the next refresh.
             self.links[str(address)] = link
 
     def _close_link(self, address: str) -> None:

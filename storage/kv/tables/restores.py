@@ -1,20 +1,31 @@
 """Restores one instance while the others serve, from level 11 on (storage/kv/messages/restore_protocol.py).
 
-1. The old state arrives in compressed parts, which are stored beside the instance. Calls go on meanwhile. An upload
-   that gets no step for IDLE_MS is dropped.
-2. The commit closes the instance: calls wait, as they do during a large delete. The servers now need no client.
-3. Steps in the log go through the instance and write what differs. These are ordinary changes at new revisions, so
+A client drives the first two stages with commands (`apply_restore`). The servers complete the other two without it, in
+*steps*, each of which is an entry of the log (`take_restore_step`). `instance` is the prefix of the instance's keys.
+
+1. The client uploads the old state in compressed *parts*, which are stored as keys outside the instance. Calls go on
+   meanwhile. An upload that gets no command for IDLE_MS is dropped.
+2. The client commits the upload, which closes the instance: calls wait, as they do during a large delete.
+3. Steps go through the instance and write what differs from the parts. These are ordinary changes at new revisions, so
    indexes, watches, backups and the validation of commits follow them as they follow any other write.
-4. Further steps add the delayed items. They come last because they move by themselves when they are due. A job that was
-   claimed returns to its queue, so that a handler which is still running has lost its claim.
+4. Further steps add the *waiting items*, which are the delayed and claimed items of queues. They come last because they
+   move to their queues by themselves when they are due. A claimed item returns to its queue at once, so that a handler
+   which is still running has lost its claim.
 
 Three kinds of keys do not go back: a counter of `Table.add` only rises, the folder of the indexes only gains keys, and
 a key with a lease stays unless the backup has that key.
 
 A *plan*, which is a key outside the instance, says how far the restore has come. Its phase is "uploading" in stage 1,
-"rows" in stage 3, "items" in stage 4, and then "done". Its *cursor* is the key at which the next step goes on. Before
-the commit, a client may *hold* the instance, which stops its commits for HOLD_MS. While the rows are replaced, the
-instance has a *marker* key, by which a reader of a backup can tell that it is a mixture of two states.
+"rows" in stage 3, "items" in stage 4, and then "done". `plan.parts` counts the uploaded parts, `plan.part` is the
+number of the part that the next step uses, and `plan.cursor` is the key at which that step goes on. The cursor and the
+keys in a part lack the instance's prefix.
+
+Before it commits, a client may *hold* the instance, which stops the calls' commits for HOLD_MS, so that their last
+writes can be backed up. During stages 3 and 4, the instance has a *marker* key, by which a reader of a backup can tell
+that the instance is a mixture of two states.
+
+A key is *overdue* if its deadline has passed but it is not removed yet. Such a key must not be written, so each writer
+first removes it with `keys.settle`. `keys.overdue_ms` is 0 while no key is overdue.
 """
 
 from __future__ import annotations
@@ -42,13 +53,14 @@ from storage.kv.state.restoring import HOLDS, PLANS, key_in, parts_prefix, resto
 from transport import frozen_texts
 
 IDLE_MS: Final = 600_000
-"""An upload is dropped after so long without a step. The outcome of a restore is kept for as long."""
+"""An upload is dropped after so long without a command. A plan that is done is kept for as long."""
 HOLD_MS: Final = 10_000
 STEP_KEYS_MAX = 1_000
 _STEP_BYTES_MAX: Final = 4 << 20
 _DROPPED_PARTS: Final = 16
 """How many parts of an abandoned upload one step removes."""
 _POLL_MS: Final = 100
+"""How long the client is told to wait before it repeats a command."""
 _MARKER: Final = BEING_RESTORED.encode()
 _INDEXES: Final = INDEXES.encode()
 
@@ -60,11 +72,12 @@ _Row = tuple[bytes, int]
 
 
 def apply_restore(keys: Keyspace, command: RestoreInstance) -> Changed | CommitConflict | Failed:
-    """Carry out one step that a client has sent."""
+    """Carry out one command of a client. `CommitConflict` means that the client should wait and send it again."""
     instance = key_bytes(command.instance)
     if not instance or instance_of(instance) != instance:
         return Failed("bad_request", frozen_texts.NOT_AN_INSTANCE)
     part_key = _part_key(instance, command.upload, command.number)
+    # Every command gets this check of sizes, so "begin" already fails if the keys of the parts would be too long.
     if error := put_error(key_text(part_key), command.data):
         return error
     plan_key, hold_key = key_in(PLANS, instance), key_in(HOLDS, instance)
@@ -87,7 +100,7 @@ def apply_restore(keys: Keyspace, command: RestoreInstance) -> Changed | CommitC
 def _go_on_with_upload(
     keys: Keyspace, instance: bytes, plan: RestorePlan, command: RestoreInstance
 ) -> Changed | CommitConflict | Failed:
-    """Carry out a step of an upload that is not committed yet.
+    """Carry out a command for an upload that is not committed yet.
 
     "begin" and a part that was sent twice match no case. They only save the plan, which renews its deadline.
     """
@@ -111,6 +124,7 @@ def _go_on_with_upload(
             keys.put(revision, hold_key, b"", deadline=keys.wall_ms + HOLD_MS)
         case "commit":
             stored = keys.records.count(*prefix_span(parts_prefix(instance, plan.upload)))
+            # The client, the plan and the store have to agree on the number of parts.
             if not 0 < command.number == plan.parts == stored:
                 return Failed("bad_request", frozen_texts.PARTS_MISSING.format(stored, command.number))
             keys.put(revision, instance + _MARKER, b"", deadline=0)
@@ -122,6 +136,7 @@ def _go_on_with_upload(
 
 
 def _save(keys: Keyspace, revision: int, instance: bytes, plan: RestorePlan) -> None:
+    """Write the plan. It has no deadline during the replacement, which must never be left half done."""
     deadline = 0 if plan.is_replacing else keys.wall_ms + IDLE_MS
     keys.put(revision, key_in(PLANS, instance), encode(plan), deadline=deadline)
 
@@ -142,6 +157,7 @@ def _part_in(instance: bytes, data: bytes) -> InstancePart | None:
 
 
 def _is_being_deleted(keys: Keyspace, instance: bytes) -> bool:
+    """Whether a large delete (a *sweep*) is under way in the instance, or among the plans and parts of restores."""
     spans = prefix_span(instance), prefix_span(RAW_RESTORES)
     return any(sweep.start < end and start < sweep.end for sweep in keys.sweeps for start, end in spans)
 
@@ -150,7 +166,10 @@ def _is_being_deleted(keys: Keyspace, instance: bytes) -> bool:
 
 
 def take_restore_step(keys: Keyspace) -> None:
-    """Take the next step, if there is one. The instance with the fewest parts left goes first."""
+    """Go on with a replacement, or else remove some *abandoned* parts, which no plan needs any more.
+
+    Of several instances that are being replaced, the one with the fewest parts left goes first.
+    """
     restores = restores_of(keys)
     if restores.replacing:
         _replace_some(keys, *min(restores.replacing.items(), key=lambda pair: pair[1].parts - pair[1].part))
@@ -161,7 +180,11 @@ def take_restore_step(keys: Keyspace) -> None:
 
 
 def _replace_some(keys: Keyspace, instance: bytes, plan: RestorePlan) -> None:
-    """Take one step with the present part. A part that is used up is removed, and the plan moves on to the next."""
+    """Take one step with the present part. A part that is used up is removed, and the plan moves on to the next.
+
+    A part with rows stands for all keys up to `part.end`, or up to the instance's end if that is empty. It may need
+    several steps. In a part with waiting items, `end` is None.
+    """
     part_key = _part_key(instance, plan.upload, plan.part)
     if keys.overdue_ms:
         keys.settle([key_in(PLANS, instance), part_key, instance + _MARKER])
@@ -170,7 +193,7 @@ def _replace_some(keys: Keyspace, instance: bytes, plan: RestorePlan) -> None:
     if part is None:  # All parts are used up.
         _finish(keys, instance, plan)
         return
-    if part.end is not None:  # The part has the rows of a range. Otherwise it has waiting items.
+    if part.end is not None:
         cursor = _replace_rows(keys, instance, part, plan.cursor)
         if cursor is not None:
             _save(keys, keys.revision + 1, instance, replace(plan, cursor=cursor))
@@ -186,44 +209,51 @@ def _replace_some(keys: Keyspace, instance: bytes, plan: RestorePlan) -> None:
 
 
 def _finish(keys: Keyspace, instance: bytes, plan: RestorePlan) -> None:
+    """Mark the plan as done, which opens the instance for calls again."""
+    # `restored_at` warns reads at earlier revisions that they may meet an instance which was half restored then.
     revision = keys.restored_at = keys.revision + 1
     keys.remove(revision, instance + _MARKER)
     _save(keys, revision, instance, replace(plan, phase="done"))
-    keys.indexes.are_rules_spread = False  # A table may have its first rows.
+    # A table may have got its first rows, so the leader has to look again for tables that lack a unique index.
+    keys.indexes.are_rules_spread = False
 
 
 def _replace_rows(keys: Keyspace, instance: bytes, part: InstancePart, cursor: bytes) -> bytes | None:
     """Make the keys from the cursor on equal to the part's. Returns the next cursor, or None at the part's end."""
     end = instance + part.end if part.end else prefix_span(instance)[1]
     span = instance + cursor, end
+    # A row that has expired since the backup is not brought back.
     wanted = {
         instance + name: (value, deadline)
         for name, value, deadline in part.rows
         if span[0] <= instance + name < span[1] and not 0 < deadline <= keys.wall_ms
     }
     # A step ends once it has cost enough in index entries (`room`), in changes, in visited keys or in bytes.
-    changes: dict[bytes, _Row | None] = {}
-    room, size, following = keys.indexes.step_limit(), 0, None
+    changes: dict[bytes, _Row | None] = {}  # None deletes the key.
+    room, size, next_cursor = keys.indexes.step_limit(), 0, None
     for visited, (key, record) in enumerate(_side_by_side(keys, span, wanted)):
         if room <= 0 or len(changes) >= STEP_KEYS_MAX or visited >= 2 * STEP_KEYS_MAX or size >= _STEP_BYTES_MAX:
-            following = key[len(instance) :]
+            next_cursor = key[len(instance) :]
             break
         size += len(record)
         row = wanted.get(key)
         if _stays(keys, instance, key, record, row):
             continue
         changes[key] = row
+        # If the store has indexes, both the old entries and the new ones cost. `step_cost` wants a record, so the new
+        # value gets a dummy head.
         if keys.indexes.of_table and record:
             room -= keys.indexes.step_cost(key, record)
         if keys.indexes.of_table and row:
             room -= keys.indexes.step_cost(key, first_head(1) + row[0])
     _write(keys, changes)
-    return following
+    return next_cursor
 
 
 def _side_by_side(keys: Keyspace, span: Span, wanted: dict[bytes, _Row]) -> Iterator[tuple[bytes, bytes]]:
     """Each key that the store has or should have, in order, with its present record or an empty one."""
     both = merge(keys.records.pairs(*span), ((key, b"") for key in sorted(wanted)), key=itemgetter(0))
+    # `merge` is stable, so of two equal keys the stored one comes first.
     return (next(same) for _, same in groupby(both, itemgetter(0)))
 
 
@@ -232,23 +262,26 @@ def _stays(keys: Keyspace, instance: bytes, key: bytes, record: bytes, row: _Row
     if key == instance + _MARKER:
         return True
     if not record:
-        return False
+        return False  # Only the backup has the key.
     if key.startswith(_INDEXES, len(instance)):
-        return True
+        return True  # The folder of the indexes only gains keys.
     if is_counter(key):
+        # A counter never goes back, or it would give out the same keys again.
         return row is None or not is_ahead(row[0], value_of(record))
     if key in keys.leases.of_key:
-        return row is None
+        return row is None  # A key with a lease is replaced, but never deleted.
     return row == (value_of(record), deadline_of(record))
 
 
 def _write(keys: Keyspace, changes: dict[bytes, _Row | None]) -> None:
+    """Put and delete these keys at one revision, and wake the listeners of each topic whose last id changes."""
     if keys.overdue_ms:
         keys.settle(changes)
     revision = keys.revision + 1
     rows = {key: row for key, row in changes.items() if row}
     if rows:
         deadlines = [deadline for _, deadline in rows.values()]
+        # Without `deadlines`, `put_all` is quicker, but would leave each key its present deadline.
         has_deadlines = any(deadlines) or any(map(deadline_of, keys.records.get_all([*rows])))
         values = [value for value, _ in rows.values()]
         keys.put_all([revision] * len(rows), [*rows], values, deadlines if has_deadlines else ())

@@ -5,10 +5,18 @@
 2. A command is refused if it gives a row a value that the row did not have, and that another row has after the command.
    So two rows may swap their values, and rows that already share a value may keep it.
 3. As in SQL, any number of rows may have a value with None in it. An expired row has no value.
-4. The rule applies once the index is ready, because until then the servers have built different parts of it.
+4. Rule 2 applies once the index is ready, because until then the servers have built different parts of it.
 5. From level 11 on, nothing is refused in an instance that a restore has paused, because its rows arrive in batches.
 
 Duplicates can be older than the flag, or come with a restore. `DuplicateSearch` finds those for `health`.
+
+A row's *entry* is its indexed values as text, each ending in "#", such as `sOslo#` for the string "Oslo". A row has
+several entries if a list is indexed. `index.entries` is a map of *sort keys*, each of which is an entry followed by the
+row's name, such as `sOslo#ann`. So rows with the same value are neighbours. Clients read an index as *virtual keys*,
+which are the sort keys behind the key of the index's definition, `index.key`.
+
+An index is *ready* when its build has ended, which sets `next_row` to None. `view_of` hides the entries of rows that
+have expired but are not removed yet.
 """
 
 from __future__ import annotations
@@ -31,7 +39,7 @@ from transport import frozen_texts
 SEARCHED_ENTRIES: Final = 1_024
 """So many entries are compared in one step of a search."""
 _OPENING_ENTRIES: Final = 32
-"""Beginning with an index counts as so many entries."""
+"""Opening an index counts as so many entries, so that a step over many tiny indexes is short too."""
 
 
 def why_duplicate(
@@ -39,7 +47,7 @@ def why_duplicate(
 ) -> str:
     """Why a command must not write these values, or "". A value of None deletes its key.
 
-    lookups: ranges of virtual keys, each with the number of rows that the command has just found there.
+    lookups: the start and end of ranges of virtual keys, each with the number of rows that the command has found there.
 
     Each entry that a write gives to a row must be free. It is free if no earlier write of the command has taken it, and
     if every row that has it now is changed or deleted by the command.
@@ -58,7 +66,7 @@ def why_duplicate(
         row = None
         for index in unique:
             if row is None:
-                # The indexes reuse the decoded row and its entries when the command writes it.
+                # `tree_of` decodes the JSON. The indexes reuse that, and the entries, when the command writes the row.
                 row = indexes.checked_row = (value, tree_of(value), {})
             _, tree, entries_by_index = row
             entries = entries_by_index[index] = index.definition.entries_of_tree(tree) or ()
@@ -72,7 +80,7 @@ def why_duplicate(
                 if is_known_free and not is_taken:
                     taken.add(virtual)
                 elif has_none(entry) or _row_has_entry(keys, index, entry, key):
-                    continue  # rules 3 and 2
+                    continue  # Any row may have None (rule 3), or keep the value that it has (rule 2).
                 elif not is_taken and _is_given_up(keys, index, entry, writes):
                     taken.add(virtual)
                 elif not _is_paused(keys, key):
@@ -89,6 +97,7 @@ def _enforced(keys: Keyspace, indexes: Collection[TableIndex]) -> list[TableInde
 
 
 def _is_paused(keys: Keyspace, key: bytes) -> bool:
+    """Whether a restore has suspended uniqueness in this key's instance (rule 5)."""
     return keys.level >= UNIQUE_RULES_LEVEL and keys.record(instance_of(key) + RAW_UNIQUE_PAUSE) is not None
 
 
@@ -124,7 +133,7 @@ class Duplicates(NamedTuple):
     attributes: str
     rows: tuple[str, str]
     start: bytes
-    """Their entry. The search goes on from here when they may have been repaired."""
+    """The entry that both rows have. `look_again` resumes the search here, to see whether they were repaired."""
 
 
 class DuplicateSearch:
@@ -132,7 +141,8 @@ class DuplicateSearch:
 
     It keeps no reference to the store, because a server frees its store before it loads the leader's snapshot.
 
-    `Indexes.unsearched` is its list of work. The store adds an index to that when it becomes ready or unique.
+    `Indexes.unsearched` is its list of work: the key of each index, with the sort key at which to go on. The store adds
+    an index there when the index becomes ready or unique. The search of an index ends at its first duplicates.
     """
 
     def __init__(self, keys: Keyspace) -> None:
@@ -160,9 +170,10 @@ class DuplicateSearch:
             key, start = unsearched.popitem()
             index = keys.indexes.get(key)
             if index is None or index.next_row is not None or keys.record(key + RAW_UNIQUE_FLAG) is None:
-                self.found.pop(key, None)
+                self.found.pop(key, None)  # The index was dropped, is not ready, or is not unique.
                 room -= 1
             else:
+                # A search resumes at the last entry that it has seen. Without the `+ 1`, it might never get past that.
                 room -= _OPENING_ENTRIES + self._search(keys, index, start, room + 1)
 
     def _search(self, keys: Keyspace, index: TableIndex, start: bytes, most: int) -> int:
@@ -171,6 +182,7 @@ class DuplicateSearch:
         sort_keys = [sort_key for sort_key, _ in islice(pairs, most)]
         parts, previous, previous_entry = len(index.definition.parts), b"", b""
         for sort_key in sort_keys:
+            # The entry has one "#" for each indexed attribute. The rest is the row's name, which may have "#" too.
             entry = sort_key.removesuffix(sort_key.split(b"#", parts)[-1])
             if entry == previous_entry and not has_none(entry.decode()):
                 rows = key_text(index.row_key(previous)), key_text(index.row_key(sort_key))

@@ -1,20 +1,28 @@
 """Gives a unique index to every instance of its class, from level 11 on.
 
-A *rule* is the definition of a unique index, stored once for the whole class (storage/kv/messages/layout.py). It lies
-outside of all instances, so a key file for one instance cannot bind the others. To a lower level it is an ordinary key.
+An index belongs to one instance, where a key holds its *definition*. The index is unique if a second key, its *flag*,
+exists beside that one. A *rule* is the definition of a unique index, stored once for the whole class under an empty
+instance name:
 
-The store enforces only the flags (unique.py), and a rule has the definition and the flag written into each instance:
+    replicated/CLASS//~index/TABLE/DIGEST                  the rule
+    replicated/CLASS/INSTANCE/~index/TABLE/DIGEST          the definition
+    replicated/CLASS/INSTANCE/~index/TABLE/DIGEST.unique   the flag
 
-1. The store itself writes them before a command that names a row of the table, if the index would be ready at once.
-   So a new instance is protected from its first row on.
-2. The leader sends them for the other tables that have rows (actors/raft/unique_backfill.py), because the memory guard
-   has to see a large index before it is built.
+So a client whose key file is limited to one instance cannot impose a rule on the others. To a lower level, a rule is an
+ordinary key.
+
+The store enforces only the flags (unique.py). So the definition and the flag are copied to each instance, in two ways:
+
+1. The store itself writes them before a command that names a row of the table (`follow_rules`), if the table is so
+   small that the index is ready at once. So a new instance is protected from its first row on.
+2. The leader proposes them as commands for the other tables that have rows (`spreading_step`), because it has to check
+   that a large index fits into the memory before the build begins.
 
 An instance that is paused for a restore gets neither.
 
-A *flag* is the key beside a definition that makes its index unique. The caches of this module lie in
-`Keyspace.indexes`, which resets them when a key in an `~index/` folder changes. `following_rules` has tables that are
-known to lack nothing, and `are_rules_spread = False` makes the leader look through the instances again.
+This module's state lies in `Keyspace.indexes`, which resets it when a key in an `~index/` folder changes. `rules`
+caches the keys of the rules, and `following_rules` the tables that are known to lack nothing. Setting
+`are_rules_spread` to False makes the leader look through the instances again.
 """
 
 from __future__ import annotations
@@ -49,6 +57,7 @@ def _find_rules(keys: Keyspace) -> Rules:
     start, end = prefix_span(_ROOT)
     while first := next(keys.records.pairs(start, end), None):
         name, slash, _ = first[0].removeprefix(_ROOT).partition(b"/")
+        # A key directly under the root belongs to no class, so go on at the very next key.
         if not slash:
             start = first[0] + b"\0"
             continue
@@ -88,6 +97,7 @@ def follow_rules(keys: Keyspace, rules: Rules, written: list[bytes]) -> None:
         followed.add(table)
         for rule in its_rules:
             lacking = _lacking(keys, table, rule)
+            # Whether the definition is missing, and not only the flag.
             is_undefined = any(not key.endswith(RAW_UNIQUE_FLAG) for key in lacking)
             if is_undefined and keys.records.count(*prefix_span(table)) > AT_ONCE_ROWS:
                 # The index would need a build, which is left to the leader.
@@ -99,9 +109,11 @@ def follow_rules(keys: Keyspace, rules: Rules, written: list[bytes]) -> None:
 
 
 def _lacking(keys: Keyspace, table: bytes, rule: bytes) -> dict[bytes, bytes]:
-    """What has to be written for a table to follow a rule.
+    """The keys and values that have to be written for a table to follow a rule.
 
-    Overdue keys count as present, so the answer changes only when a key in a folder of indexes does.
+    The result is also empty if the rule is gone or invalid, if the table cannot take the index, or if the instance is
+    paused. A key that has expired but is not removed yet counts as present. Otherwise the answer could change with the
+    time, and `following_rules` would be outdated without being reset.
     """
     instance = table[: table.rindex(b"/", 0, -1) + 1]
     # The definition's key is the rule's key with the instance's name in place of the empty one.
@@ -119,9 +131,13 @@ def _lacking(keys: Keyspace, table: bytes, rule: bytes) -> dict[bytes, bytes]:
 
 
 def spreading_step(keys: Keyspace, start: bytes, most: int) -> tuple[list[Txn], bytes | None]:
-    """Look at so many instances from a key on. Returns the commands that they need, and where to go on, if anywhere."""
+    """Look at up to `most` instances, from the key `start` on, for tables that lack the index of a rule.
+
+    Returns the commands that the leader should propose, and the next `start`, which is None after the last instance.
+    """
     rules, commands = rules_of(keys), list[Txn]()
-    # The slash makes the classes come in the order of their keys, which `start` relies on.
+    # `start` only moves forward, so the classes have to come in the order of their keys. That needs the slash: "a"
+    # sorts before "a-b", but "a/" sorts after "a-b/".
     for name in sorted({name for name, _ in rules}, key=lambda name: name + b"/"):
         first, end = prefix_span(_ROOT + name + b"/")
         start = max(start, first)
@@ -133,6 +149,7 @@ def spreading_step(keys: Keyspace, start: bytes, most: int) -> tuple[list[Txn], 
             if instance:
                 tables = {instance + table + b"/": some for (owner, table), some in rules.items() if owner == name}
                 commands += [command for table, some in tables.items() for command in _commands(keys, table, some)]
+            # Leap over the whole instance, or over one key that belongs to no instance, such as a rule.
             start = prefix_span(instance)[1] if instance else found[0] + b"\0"
     return commands, None
 
@@ -148,6 +165,7 @@ def _commands(keys: Keyspace, table: bytes, rules: list[bytes]) -> Iterable[Txn]
         return
     for rule in rules:
         if lacking := _lacking(keys, table, rule):
+            # A key that does not exist has the revision 0.
             unchanged = [
                 Compare(key_text(rule), "revision", "==", revision_of(keys.record(rule))),
                 Compare(key_text(instance_of(table) + RAW_UNIQUE_PAUSE), "revision", "==", 0),

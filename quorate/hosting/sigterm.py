@@ -51,7 +51,8 @@ def call_at_sigterm(action: Callable[[], None]) -> bool:
     """
     # If there are actions already, the handler is in place.
     if _actions or _would_kill_server():
-        if not _actions:
+        # A consumer may have set it too, and then any thread can add an action.
+        if not _actions and signal.getsignal(signal.SIGTERM) is not _on_sigterm:
             try:
                 signal.signal(signal.SIGTERM, _on_sigterm)
             except ValueError:  # Only the main thread may.

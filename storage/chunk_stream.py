@@ -1,4 +1,12 @@
-"""The bytes of a snapshot's chunks: written and read in pieces of any length, with a CRC-32 of them at the end."""
+"""Writes and reads a stream of bytes that is stored in the chunks of a snapshot.
+
+A snapshot is a series of *chunks* of limited size. Its writers and readers think in *pieces* of any length instead,
+such as a header or a key, and a piece may go on in the next chunk. `chunks_of` packs pieces into chunks, and adds a
+CRC-32 of all their bytes. `ChunkStream` reads them back. The stream does not record where a piece ends, so the reader
+has to know each length.
+
+Several streams may follow each other in one snapshot, and each begins with a new chunk.
+"""
 
 from __future__ import annotations
 
@@ -10,13 +18,14 @@ from storage.errors import BadSnapshotError
 from storage.state_machine import SNAPSHOT_CHUNK_BYTES_MAX
 
 END_CHUNK = None
-"""A piece that ends its chunk early, after much work for few bytes."""
+"""Put this among the pieces to end the chunk early. A server does other work between two chunks, so that keeps it
+responsive when a few bytes take long to make."""
 
 _CHECKSUM = Struct(">I")
 
 
 def chunks_of(pieces: Iterable[bytes | None]) -> Iterator[bytes]:
-    """The pieces and their checksum in full chunks, each made when it is taken. A piece may go on in the next chunk."""
+    """Pack the pieces and their checksum into chunks. The pieces are read only as the chunks are taken."""
     checksum = 0
     buffer = bytearray()
     for piece in pieces:
@@ -28,7 +37,7 @@ def chunks_of(pieces: Iterable[bytes | None]) -> Iterator[bytes]:
             yield chunk
     rest = bytes(buffer) + _CHECKSUM.pack(crc32(buffer, checksum))
     yield rest[:SNAPSHOT_CHUNK_BYTES_MAX]
-    if len(rest) > SNAPSHOT_CHUNK_BYTES_MAX:
+    if len(rest) > SNAPSHOT_CHUNK_BYTES_MAX:  # The checksum did not fit into the last chunk.
         yield rest[SNAPSHOT_CHUNK_BYTES_MAX:]
 
 
@@ -39,9 +48,11 @@ class ChunkStream:
         self._chunks = iter(chunks)
         self._buffer = b""
         self._at = 0
+        """The position of the next unread byte in the buffer."""
         self._checksum = 0
         self._summed = 0
-        """How far the buffer is in the checksum, which is brought up to date once a chunk."""
+        """The position up to which the buffer is in `_checksum`. It lags behind `_at`, because one CRC call for each
+        chunk is much quicker than one for each piece."""
 
     def check(self, what: str) -> None:
         """Read the checksum. Raises BadSnapshotError if it is not that of all bytes before it."""
@@ -59,15 +70,16 @@ class ChunkStream:
         end = self._at + length
         if end > len(self._buffer):
             self._refill(length)
-            end = length
+            end = length  # The buffer now begins with this piece.
         piece = self._buffer[self._at : end]
         self._at = end
         return piece
 
     def take_pairs(self, lengths: Struct, count: int) -> Iterator[tuple[bytes, bytes]]:
-        """Read `count` times two lengths, and two pieces of these lengths. Raises BadSnapshotError.
+        """Read `count` pairs of pieces, such as keys and values. Raises BadSnapshotError.
 
-        This takes half the time of `take`. Read nothing else from the stream until it has ended.
+        Each pair begins with its two lengths, in the format `lengths`. This takes half as long as calls of `take`. Read
+        nothing else from the stream until the iterator has ended.
         """
         head = lengths.size
         unpack = lengths.unpack_from
@@ -82,15 +94,15 @@ class ChunkStream:
             yield self._buffer[start:middle], self._buffer[middle : self._at]
 
     def is_at_end(self) -> bool:
-        """Whether everything was read."""
+        """Whether everything was read. This uses up the following chunks, so call it only at the end."""
         return self.is_between_chunks() and not any(self._chunks)
 
     def is_between_chunks(self) -> bool:
-        """Whether the last chunk was read to its end."""
+        """Whether the chunks that were taken so far are read to their end."""
         return self._at == len(self._buffer)
 
     def untouched(self) -> Iterator[bytes]:
-        """The chunks that were not begun."""
+        """The chunks that have not been taken yet, which belong to whatever follows this stream."""
         return self._chunks
 
     def _refill(self, length: int) -> None:

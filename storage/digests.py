@@ -1,9 +1,14 @@
-"""What replicas compare: a checksum of each entry's results, and a digest of the whole state.
+"""What servers compare to find out whether their copies of the data differ.
 
-Both leave out the texts of errors, which depend on the versions of Python and msgspec.
+There are two checks. `ResultChecksums` keeps a cheap checksum of the results of each entry of the log, which its caller
+computes from `compared_result`. `StateDigest` hashes the whole state, in steps so that the server stays responsive.
 
-An error is either the store's result `Failed`, or a session's `Failure` for an exception of the state machine. Its code
-and its revision are still compared.
+The text of an error depends on the versions of Python and msgspec, so it may differ between healthy servers, and both
+checks leave it out. There are two kinds of error. `Failed` is a result of the key-value store, whose code and revision
+are still compared. `Failure` is what a client's session records if the state machine has raised an exception.
+
+The first byte of a result is its *envelope*. RAW has the result of one command, SESSION has the *outcomes* of a
+session's commands, and MALFORMED has the text of an error about a command that could not be read.
 """
 
 from array import array
@@ -23,11 +28,12 @@ CHECKSUM_BYTES: Final = 4
 RESULTS_MAX: Final = 16_384
 """The results of this many of the latest entries can be compared."""
 STEP_BYTES: Final = 64 << 10
-"""A step of a digest ends with the chunk that reaches this."""
+"""A step of `StateDigest` reads whole chunks until it has hashed at least so many bytes."""
 
 _FAILED: Final = encode(Failed.__struct_config__.tag)
 """The tag of the store's `Failed` in MessagePack."""
 _RAISED: Final = MACHINE_RAISED.rstrip().encode()
+"""How the text of every `Failure` for an exception begins."""
 _decode_failed = decoder(Failed)
 
 
@@ -41,6 +47,7 @@ def compared_result(result: bytes) -> bytes:
         return result
     if kind == SESSION:
         outcomes = decode_outcomes(result[1:])
+        # An outcome that is a number is a code without a text, such as "answered before".
         return kind + encode_outcomes(
             [outcome if isinstance(outcome, int) else compared_outcome(outcome) for outcome in outcomes]
         )
@@ -53,6 +60,8 @@ def compared_outcome(outcome: bytes | Failure) -> bytes | Failure:
 
 
 def _without_message(result: bytes) -> bytes:
+    """The store's `Failed` with an empty text. Any other result is returned as it is."""
+    # The tag comes after one byte, with which MessagePack begins the array.
     if not result.startswith(_FAILED, 1):
         return result
     try:
@@ -64,6 +73,7 @@ def _without_message(result: bytes) -> bytes:
 
 def compared_state_of(machine: StateMachine) -> Iterable[bytes]:
     """The bytes to compare as of now: the machine's `compared_state` if it has that method, else its snapshot."""
+    # A frozen view promises that later commands do not change its chunks. Any other method's chunks are all taken now.
     method = getattr(machine, "compared_state", machine.snapshot)
     return method() if is_frozen_view(method) else tuple(method())
 
@@ -77,6 +87,7 @@ class ResultChecksums:
     def add(self, checksum: int) -> None:
         """Add the checksum of the next entry."""
         self._checksums.append(checksum)
+        # Old checksums are dropped in bulk, because each deletion moves the whole array.
         if len(self._checksums) > 2 * RESULTS_MAX:
             del self._checksums[:RESULTS_MAX]
 
@@ -94,7 +105,7 @@ class StateDigest:
         self._hash = sha256()
 
     def step(self) -> bytes | None:
-        """Read on; returns the digest at the end of the state."""
+        """Hash the next chunks. Returns the digest once the whole state is read, and None before that."""
         size = 0
         for chunk in self._chunks:
             self._hash.update(chunk)

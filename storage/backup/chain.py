@@ -1,18 +1,26 @@
-"""What a target can restore: which base to begin with, and how far the log (segments.py) leads on from it.
+"""Decides what a target can restore: which base to begin with, and how far the log leads on from it.
 
-This is a pure core. A state is known by its cluster and revision. Rules:
+A *base* is a whole backup. The *log* holds the later changes in numbered *segments*, and is not Raft's log. A base's
+`log_from` is the segment with which its log goes on, or 0 if its cluster shipped no changes. A segment has *frames*,
+and each frame leads from the revision `after` to `revision`. There are three kinds of frame:
 
-1. A frame is taken if its range has the revision that was reached. One that the state has already is passed over.
-2. Nothing is taken after a gap, whether a frame declares it or revisions are missing: only a later base leads on from
-   there.
-3. A takeover leads from the state that founders restored to theirs, also past a gap whose base never came. If they
-   restored another state, this one is off the chain, as the late backup of a paused owner is. They name their base.
+    changes    has the keys that have changed
+    break      declares a gap, whose changes are unknown
+    takeover   says that the founders of a new cluster have restored revision `after` of the cluster `parent`
+
+The caller shows a `Walk` every frame from the base's first segment on, and applies those that it `takes`. This module
+does no I/O, and knows a state only by its cluster and its revision. The rules are:
+
+1. A frame is taken if its range includes the revision that the walk has reached. A frame whose changes are in the
+   state already is skipped.
+2. The walk does not get past a gap, whether a break declares it or revisions are missing. Only a later base leads on.
+3. A takeover is taken if its founders have restored exactly the walk's state, even if a gap was declared in between.
+   If they have restored another state, the walk's base is a dead end, and the takeover names the right base. That
+   happens if a paused server of the old cluster uploads a backup after the founders have chosen theirs.
 4. Numbers give the order, and times only say where to stop: before the first frame that is dated too late. So a wrong
    clock never leaves out a change in the middle.
 
-A frame leads from the revision `after` to `revision`. Its kind is "changes", "break" for a declared gap, or "takeover".
-A base's `log_from` is the segment with which its log goes on, or 0 if its cluster shipped nothing. The caller shows a
-`Walk` every frame from there on, and applies those that it `takes`.
+The functions after `Walk` choose the bases for a time, and the range of segments to read.
 """
 
 from __future__ import annotations
@@ -32,14 +40,18 @@ NOTHING: Final = Head(0, "", 0.0, "")
 
 
 class Walk:
-    """A way through the log from one base, up to a time."""
+    """A way through the log from one base, up to the time `until`.
+
+    `head` is the first block of the base's file, with its cluster, revision and time. A walk from an empty store has
+    None as its base and NOTHING as its head.
+    """
 
     def __init__(self, base: Backup | None, head: Head, until: float = inf) -> None:
         self.cluster_id, self.revision = head.cluster_id, head.revision
         self.moment = head.made_at
-        """When the store was as it is here."""
+        """When the store had the state that the walk has reached."""
         self.sweeps: list[PendingDelete] = []
-        """The large deletes that are in progress here."""
+        """The large deletes that have begun in that state, but have not removed all their keys yet."""
         self.uncommitted: Uncommitted | None = None
         """Set if the last frame that was taken has revisions that its cluster may never have committed."""
         self.has_moved = False
@@ -51,25 +63,29 @@ class Walk:
         self.broken_at: float | None = None
         """The time of the first frame that does not lead on from here. A later frame that is taken resets it."""
         self.other_base: str | None = None
-        """The base that a takeover has restored instead of this state; "" if it had none, and None without such a
-        takeover."""
+        """Set by a takeover whose founders have restored another state (rule 3). It is the name of their base, or ""
+        if they began with an empty store. A later frame that is taken resets it."""
         self._head, self._until = head, until
         self._is_placed = base is None or base.log_from > 0
-        """Whether the base says at which segment its log begins."""
+        """Whether it is known at which segment this walk's log begins. If not, the caller may begin too early."""
         self._is_cut = False
-        """Whether this cluster has declared a gap since the last frame that was taken (rule 2)."""
+        """Whether the walk's cluster has declared a gap since the last frame that was taken (rule 2)."""
 
     def takes(self, cluster_id: str, frame: Frame) -> bool:
-        """Look at the next frame, which this cluster wrote; returns whether it must be applied."""
+        """Look at the next frame, which the cluster `cluster_id` wrote, and return whether it must be applied."""
+        # After a declared gap, the later frames of the walk's own cluster count as those of a stranger.
         is_own = cluster_id == self.cluster_id and not self._is_cut
         if is_own and self._has(frame):
-            if not self.has_moved:  # Any break that the walk has seen so far is older than the base too.
+            # A walk that has not moved is still at its base, which includes this frame. So the earlier frames that did
+            # not fit are older than the base too, and do not break the chain.
+            if not self.has_moved:
                 self.broken_at = self.other_base = None
             return False
         is_successor = frame.kind == "takeover" and (frame.parent, frame.after) == (self.cluster_id, self.revision)
         if not (self._is_placed or self.has_moved or is_own or is_successor) and frame.at < self._head.made_at:
-            return False  # The base has no place in the log, and this frame is of an earlier cluster.
+            return False  # The caller has begun too early, and this frame is of a cluster from before the base.
         if frame.at > self._until:
+            # The changes of an undated frame were made at some time between `since` and `at`.
             self.next_at, self.is_next_undated = frame.at, frame.is_undated and frame.since < self._until
             return False
         if is_successor or (is_own and frame.kind == "changes" and frame.after <= self.revision):
@@ -94,17 +110,21 @@ class Walk:
     def _has(self, frame: Frame) -> bool:
         """Whether the state already includes a frame of its own cluster."""
         if frame.kind == "changes":
-            # A large delete can begin without a revision of its own.
+            # A large delete can begin without a revision of its own. So a frame with the state's revision is still
+            # news if it lists such deletes.
             return frame.revision < self.revision or (frame.revision == self.revision and not frame.sweeps)
-        # The revisions of a gap prove nothing: after disks were put back, the same ones mean other states.
+        # A base includes the takeover with which its own cluster began. A break is never included, however low its
+        # revisions are: if the servers' disks were put back to an earlier time, the same revisions mean other states.
         return frame.kind == "takeover" and not self.has_moved and frame.revision <= self.revision
 
 
 def bases_until(backups: Sequence[Backup], until: float) -> list[Backup]:
-    """The good backups that were made by a time, as their names tell; the latest last.
+    """The good backups that were made by a time, as their names tell, the latest last.
 
-    A backup of the numbered series counts as no older than those before it, whatever its leader's clock said. For that
-    purpose its date is limited by the target's own clock, or one date in the future would hide all later backups.
+    A backup is good if it was read with a quorum, from a copy that was not in doubt. The backups that servers write are
+    numbered in their true order. So if number 7 is dated 10:05 and number 8 is dated 10:00, both count as made at
+    10:05. A date is passed on like that only up to the time at which the target stored the file, because one date in
+    the future would otherwise hide all later backups.
     """
     chosen, reached = [], -inf
     for backup in backups:
@@ -116,7 +136,7 @@ def bases_until(backups: Sequence[Backup], until: float) -> list[Backup]:
 
 
 def first_number(base: Backup | None, backups: Sequence[Backup]) -> int:
-    """The first segment that may have changes which a base lacks."""
+    """The first segment that may have changes which a base lacks. None stands for the empty store before the log."""
     if base is None:
         return 1
     # A base that names no segment still comes after the segments that earlier bases name.
@@ -129,7 +149,10 @@ def tail_number(backups: Sequence[Backup]) -> int:
 
 
 def last_number(parts: Sequence[Part], backups: Sequence[Backup], reaches: int = 0) -> int:
-    """The last segment that is known to have been written. reaches: as the ownership lease says."""
+    """The last segment that is known to have been written, even if it is missing now.
+
+    parts: the log's files. reaches: the last segment that the ownership lease names.
+    """
     return max([reaches, *(part.last for part in parts), *(backup.log_from - 1 for backup in backups)])
 
 

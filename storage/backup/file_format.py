@@ -1,36 +1,35 @@
-"""The file of a backup: every key with its value, as they were at one revision.
+"""The file format of a backup, which holds every key with its value as they were at one revision.
 
-`BackupWriter` and `BackupReader` handle it as a stream. commands/backups/backup.py and actors/etcd/snapshot.py write
-it, and commands/restore/command.py reads it. `BackupPage` and `StatePage` are the answers in which a server hands out
-the content for one block.
+`BackupWriter` and `BackupReader` handle the file as a stream. `BackupPage` and `StatePage` are not part of it: they are
+the answers in which a server hands out the content for one block.
 
-    QUORATE BACKUP 1\n                      the format and its version
-    blocks, each: length, CRC-32, payload   both big-endian, 4 bytes; the payload is MessagePack
-        ["head", revision, cluster id, time made (seconds since the epoch), release]
-        ["pairs", [[key, value], ...], {key: ttl in ms}, [head, ...]]    any number of them, the keys in order
+    QUORATE BACKUP 1\n                      the *magic*, which names the format
+    blocks, each: length, CRC-32, payload   both numbers are big-endian, 4 bytes; the payload is MessagePack
+        ["head", revision, cluster id, time made (seconds since the epoch), release, ...]    once (`Head`)
+        ["pairs", [[key, value], ...], {key: ttl in ms}, [record head, ...]]    any number of them, the keys in order
         ["end", keys, bytes of keys and values]
-
-The map has the keys with a lease. Each pair has the head of its record (storage/kv/state/records.py), with its
-revisions, version and lease. Release 0.1.0 writes neither the map nor these heads, 0.2.0 writes no heads, and both
-pass over what they do not know.
-
-A block in which a key has a deadline has another tag (`TimedPairs`). So releases before 0.4.0, which would make that
-key permanent, refuse the file, and read all others. A deadline is a time of day, so a backup's age counts.
-
-The backup of a program's own state machine begins with QUORATE BACKUP 2. Its head has the log's index as revision, and
-ends with the app's name and the log's time. In place of pairs it has ["chunks", [chunk of the snapshot, ...]].
-
-Flags follow in the head of either kind, after the app's name and the log's time. They say what a backup is worth, and
-do not change how it is restored. So earlier releases may pass over them.
-
-A backup for etcd's clients begins with QUORATE BACKUP 3. It has the blocks of the first kind, and then what those
-clients look for: zeros up to a multiple of 512 bytes, and the SHA-256 of all bytes so far.
-
-A compressed backup of either kind begins with QUORATE BACKUP 4, and each payload is a zstd frame that states its
-size. The length and the CRC are those of the frame, so damage is found before anything is unpacked.
 
 The CRC of a block goes on from that of the block before it, so a block cannot be missing, repeated or moved unnoticed.
 A file without its end, or with anything after it, is refused.
+
+The map of TTLs has the keys with a lease. A *record head* has nothing to do with the file's head. It is the bytes that
+the store keeps in front of a value, with the key's revisions, version, lease and deadline, and each pair has one.
+Release 0.1.0 writes neither the map nor the record heads, and 0.2.0 writes only the map. Every release ignores further
+fields at the end of a block.
+
+A block in which a key has a deadline has another tag (`TimedPairs`). So releases before 0.4.0, which would make that
+key permanent, refuse such a file, but still read all other files. A deadline is a time of day, so a key expires at the
+same moment however late its backup is restored.
+
+The number in the magic is not a version, but names one of four variants:
+
+1. The keys of the store, as above.
+2. The state of a program's own state machine. Its head names the class, and has Raft's index as its revision. In place
+   of pairs it has blocks ["chunks", [chunk of the snapshot, ...]].
+3. Variant 1 for etcd's clients, followed by what those clients look for: zeros up to a multiple of 512 bytes, and the
+   SHA-256 of all bytes so far.
+4. Variant 1 or 2, compressed. Each payload is a zstd frame that states its size. The length and the CRC are those of
+   the frame, so damage is found before anything is unpacked.
 """
 
 from __future__ import annotations
@@ -53,11 +52,12 @@ STATE_MAGIC: Final = b"QUORATE BACKUP 2\n"
 DIGEST_MAGIC: Final = b"QUORATE BACKUP 3\n"
 COMPRESSED_MAGIC: Final = b"QUORATE BACKUP 4\n"
 ENCRYPTED_MAGIC: Final = b"QUORATE SECRET 1\n"
+"""How an encrypted file begins. It is decrypted before it gets to a `BackupReader`."""
 FORGED: Final = b"QUORATE FORGED 1\n"
 """What an encrypted file reads as if it fails authentication (encrypted_target.py). It is never stored."""
 WHY_FORGED: Final = "it fails authentication, so it was changed, cut short or renamed"
 BLOCK_BYTES_MAX: Final = 8 << 20
-"""A block has a page of the store, which is under 3 MiB; a longer one is damage."""
+"""A block has one `BackupPage`, which is under 3 MiB. A longer block is damage, and is refused before it is read."""
 
 _MAGICS: Final = MAGIC, STATE_MAGIC, DIGEST_MAGIC, COMPRESSED_MAGIC
 _PREFIX: Final = Struct(">II")
@@ -73,7 +73,7 @@ class BackupError(QuorateError):
 
 
 class BackupKeyError(BackupError):
-    """The backup key is wrong or missing, or cannot vouch for a file. That is no damage."""
+    """The backup key is wrong or missing, or a file is unencrypted where that is refused. Neither means damage."""
 
 
 class NoBackupError(BackupError):
@@ -94,15 +94,20 @@ class Staleness(msgspec.Struct, frozen=True):
 
 
 class Head(msgspec.Struct, tag="head", array_like=True, frozen=True, omit_defaults=True):
-    """The beginning: which cluster's store this is, and at which revision."""
+    """The first block, which says which cluster's store this is, and at which revision.
+
+    The flags `stale`, `doubt` and `final` say what a backup is worth, and do not change how it is restored. So earlier
+    releases may ignore them.
+    """
 
     revision: int
     cluster_id: str
     made_at: float
     release: str
     app: str = ""
-    """The class whose state this is; "" for keys."""
+    """The name of the program's state machine whose state this is; "" for the keys of the store."""
     time_ms: int = 0
+    """The time of Raft's log in a backup of a program's state, whose deadlines are measured by that clock."""
     stale: Staleness | None = None
     doubt: str = ""
     """Why the copy that was read may be damaged, as its server said; "" if nothing spoke against it."""
@@ -111,7 +116,7 @@ class Head(msgspec.Struct, tag="head", array_like=True, frozen=True, omit_defaul
 
 
 class Pairs(msgspec.Struct, tag="pairs", array_like=True, frozen=True):
-    """Some keys with their values."""
+    """Some keys with their values, the TTLs of the leased keys, and a record head for each pair or for none."""
 
     pairs: list[Pair]
     ttls_ms: dict[str, int] = {}
@@ -123,9 +128,9 @@ class Pairs(msgspec.Struct, tag="pairs", array_like=True, frozen=True):
 
 
 class TimedPairs(Pairs, tag="keys that expire need release 0.4.0 or later", array_like=True, frozen=True):
-    """Some keys, of which at least one has a deadline. An earlier release quotes the tag in its refusal.
+    """Some keys, of which at least one has a deadline. The tag is a sentence, as earlier releases show it in errors.
 
-    deadlines: by key, in milliseconds since 1970, if there are no heads to hold them.
+    deadlines: by key, in milliseconds since 1970. It is used only if there are no record heads to hold them.
     """
 
     deadlines: dict[str, Annotated[int, msgspec.Meta(gt=0, le=REVISION_MAX)]] = {}
@@ -148,7 +153,11 @@ class Chunks(msgspec.Struct, tag="chunks", array_like=True, frozen=True):
 
 
 class StatePage(msgspec.Struct, frozen=True):
-    """A server's answer with the chunks for one block, as of an index and a time of the log. next: "" at the end."""
+    """A server's answer with the chunks for one block, as of an index and a time of Raft's log.
+
+    next: what to ask for to get the next page; "" after the last.
+    is_empty: answers a separate request, which asks whether the state is still that of a new instance.
+    """
 
     index: int
     time_ms: int
@@ -158,7 +167,7 @@ class StatePage(msgspec.Struct, frozen=True):
 
 
 class Trailer(msgspec.Struct, tag="end", array_like=True, frozen=True):
-    """The end, with the size of everything before it."""
+    """The last block, with the number of keys and the bytes of all keys and values, or of all chunks."""
 
     keys: int
     bytes: int
@@ -179,7 +188,7 @@ class BackupOutput(Protocol):
 
 
 class _Digest:
-    """The SHA-256 of a file, for its trailer."""
+    """The SHA-256 of a file for etcd's clients. `trailer` gives the padding and the hash with which that file ends."""
 
     def __init__(self) -> None:
         self._hash = sha256()
@@ -196,9 +205,10 @@ class _Digest:
 
 
 class BackupWriter:
-    """Writes one backup. What it raises is the file's OSError.
+    """Writes one backup, and passes on the file's OSError.
 
-    compress: for a file that is to be kept. with_digest: for etcd's clients, and only of keys.
+    compress: write variant 4, which suits a file that is to be kept.
+    with_digest: write variant 3 for etcd's clients. That is only for a backup of keys, and overrides `compress`.
     """
 
     def __init__(self, file: BackupOutput, head: Head, *, compress: bool = False, with_digest: bool = False) -> None:
@@ -209,7 +219,6 @@ class BackupWriter:
         self._crc = 0
         self._digest = _Digest() if with_digest else None
         self._zstd = ZstdCompressor(level=1) if compress and not with_digest else None
-        # The magic names the format: 3 with a digest, 2 for a program's state, 1 otherwise, and 4 if it is compressed.
         plain = DIGEST_MAGIC if with_digest else STATE_MAGIC if head.app else MAGIC
         self._write(COMPRESSED_MAGIC if self._zstd else plain)
         self._block(head)
@@ -221,7 +230,7 @@ class BackupWriter:
         heads: list[bytes] | None = None,
         deadlines: dict[str, int] | None = None,
     ) -> None:
-        """Write some keys, in order. deadlines: of keys without heads."""
+        """Write some keys, in order. `heads` are their record heads, and `deadlines` is for a caller without those."""
         self.keys += len(pairs)
         self.bytes += _size_of(pairs)
         if deadlines or deadlines_in(heads or ()):
@@ -253,6 +262,7 @@ class BackupWriter:
 
 
 def _size_of(pairs: list[Pair]) -> int:
+    """The bytes of these keys and values. The keys are joined, so that they need only one call of `encode`."""
     return len("".join([key for key, _ in pairs]).encode()) + sum([len(value) for _, value in pairs])
 
 
@@ -262,6 +272,7 @@ def _why_not_a_backup(begin: bytes) -> str:
         return "it is empty"
     if begin.startswith(b"\x1f\x8b"):
         return "it is compressed; unpack it with gunzip first"
+    # Such a program converts the file to UTF-16, with its byte order mark, or changes its line ends.
     if begin.startswith((b"\xff\xfe", *(magic.rstrip() + b"\r" for magic in _MAGICS))):
         return "a program that expects text has changed it, such as > in PowerShell; copy it as binary data"
     if begin == _BOLT_BEGIN:
@@ -274,6 +285,7 @@ def _why_not_a_backup(begin: bytes) -> str:
 
 
 def _deadlines_in(block: Pairs) -> dict[str, int]:
+    """The deadlines of a block's keys, from its record heads if it has them."""
     if not block.heads:
         return block.deadlines if isinstance(block, TimedPairs) else {}
     if not deadlines_in(block.heads):
@@ -282,7 +294,11 @@ def _deadlines_in(block: Pairs) -> dict[str, int]:
 
 
 class BackupReader:
-    """Reads one backup, block by block. Raises BackupError with `name` in it for an invalid or damaged file."""
+    """Reads one backup, block by block. Raises BackupError with `name` in it for an invalid or damaged file.
+
+    Creating the reader reads `head`. Then iterate once over `chunks` if `head.app` is set, and otherwise over `pairs`.
+    `keys` and `bytes` count what has been read so far.
+    """
 
     def __init__(self, file: BinaryIO, name: str) -> None:
         self.keys = 0
@@ -332,6 +348,7 @@ class BackupReader:
             yield block.chunks
 
     def _blocks(self, kind: type[B]) -> Iterator[B]:
+        """Yield the blocks up to the end, and check the end against the totals that the caller has added up."""
         while not isinstance(block := self._block(), Trailer):
             if not isinstance(block, kind):
                 raise self._damaged("it has two heads" if isinstance(block, Head) else "it mixes keys and chunks")
@@ -366,9 +383,10 @@ class BackupReader:
             raise self._damaged(f"a block does not decode: {error}") from None
 
     def _take(self, length: int) -> bytes:
+        """Read exactly so many bytes."""
         taken = self._file.read(length)
         while len(taken) < length:
-            # A pipe gives what it has.
+            # A read from a pipe may return fewer bytes although more will come.
             more = self._file.read(length - len(taken))
             if not more:
                 read = f"{self.bytes} bytes" if self.parts else f"{self.keys} keys"

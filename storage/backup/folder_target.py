@@ -1,7 +1,8 @@
 """A folder as the target of backups, shared by processes of one host or of several.
 
-A file is written as a *draft* under a hidden name, synced and renamed. A conditional put waits for no other writer,
-because that one may be frozen. Instead it takes these steps:
+A file is written as a *draft* under a hidden name, synced and renamed. A `put` is conditional: it replaces a file only
+if that still has the expected *version*, which is the SHA-256 of its content. A put cannot use an exclusive lock for
+that, because a frozen writer would hold the lock for ever. Instead it takes these steps:
 
 1. It writes its draft.
 2. It removes all other drafts for the same name.
@@ -11,15 +12,15 @@ because that one may be frozen. Instead it takes these steps:
 Of two puts that overlap, at least one finds the other's draft in step 2. That draft has then either been renamed, which
 step 3 shows, or can never be renamed. So they cannot both replace the same version.
 
-The previous release removes no drafts, and compares and renames under an exclusive `flock`. So a put holds that lock
-too, but shared, which keeps out only those writers. From FOLDER_WAITS_FOR_NOBODY_LEVEL on, none of them is a member of
-the cluster, so a put removes their drafts instead of waiting for their lock.
+The previous release, 0.11.0, removes no drafts, and compares and renames under an exclusive `flock`. So a put takes
+that lock too, but shared, which keeps out only those old writers. Once the cluster's level has risen to
+FOLDER_WAITS_FOR_NOBODY_LEVEL, no old writer is a member. A put then removes their drafts instead of waiting for them.
 
-The folder is never made, and a missing one never counts as empty: it may be on a volume that is not mounted. A folder
-below it is made by its first write.
+The target's own folder is never created, and a missing one never counts as empty, because it may be on a volume that is
+not mounted. A folder below it is created by its first write.
 
-Methods such as `_read` and `_put` implement `Target` (target.py), and run in its threads. `call.check()` raises if the
-caller has stopped waiting. A file's *version* is the SHA-256 of its content.
+Methods such as `_read` and `_put` implement `Target`. They block, and run in its threads. `call.check()` raises if the
+caller has stopped waiting. `call.step()` does so too, and also reports progress, which keeps the caller waiting.
 """
 
 from __future__ import annotations
@@ -54,7 +55,7 @@ class FolderTarget(Target):
     """The files of one folder.
 
     top: the target's own folder, if this one lies below it.
-    level: gives the level of the cluster that writes, or 0 if that is unknown.
+    level: returns the level of the cluster that writes, or 0 if that is unknown, as the default `int` does.
     """
 
     def __init__(self, folder: Path, top: Path | None = None, level: Callable[[], int] = int) -> None:
@@ -70,6 +71,7 @@ class FolderTarget(Target):
         if (file := self._open(name)) is None:
             return None
         with file:
+            # The extra byte shows whether the file is too large.
             data = file.read(min(bytes_max, os.fstat(file.fileno()).st_size) + 1)
         if len(data) > bytes_max:
             raise OSError("it is too large to be a file of Quorate")
@@ -77,7 +79,7 @@ class FolderTarget(Target):
 
     def _open(self, name: str, retries: int = 3) -> BinaryIO | None:
         """Open a file for reading, or return None if the folder does not list it. A dangling link is an error."""
-        # Opening the folder also makes NFS check what it has cached of absent names.
+        # `_is_made` opens the folder, which also makes NFS check again whether a name that it cached as absent exists.
         if not self._is_made():
             return None
         try:
@@ -87,7 +89,8 @@ class FolderTarget(Target):
                 return None
             if not retries:
                 raise
-        return self._open(name, retries - 1)  # another process may have written it just now
+        # The name is listed but could not be opened. Another process may have written it just now, or it is a link.
+        return self._open(name, retries - 1)
 
     def _put(self, call: TargetCall, name: str, data: bytes, replaces: str | None) -> str:
         pause_s = _PAUSE_S
@@ -99,7 +102,7 @@ class FolderTarget(Target):
 
     def _try_put(self, call: TargetCall, name: str, data: bytes, replaces: str | None) -> bool:
         """Take steps 1 to 4 once. Returns False if another writer has removed the draft. Raises LostRaceError."""
-        # All drafts for one name have the same label in their own names.
+        # The file names of all drafts for `name` contain this label, a hash of `name`, by which rivals find each other.
         label = f"put-{_version(name.encode())[:16]}"
         with self._draft([data], label) as draft, self._locked(call) as has_lock:
             drafts = [
@@ -107,12 +110,14 @@ class FolderTarget(Target):
                 for file_name in os.listdir(self._folder)
                 if file_name.startswith(".") and file_name != draft.name
             ]
+            # Without the lock, a writer of the previous release is in the middle of a put, perhaps of this name.
             rivals = [name for name in drafts if label in name or (not has_lock and _DRAFT_UNDER_LOCK.fullmatch(name))]
             if rivals:
-                self._check_version(name, replaces)  # A put that has lost already need not disturb the others.
+                # If this put has lost already, it raises here, and need not make its rivals begin again.
+                self._check_version(name, replaces)
                 self._delete(rivals)
             self._check_version(name, replaces)
-            call.check()
+            call.check()  # The caller may have given up, and a late write should not take effect then.
             try:
                 draft.replace(self._folder / name)
             except FileNotFoundError:
@@ -121,6 +126,7 @@ class FolderTarget(Target):
         return True
 
     def _check_version(self, name: str, version: str | None) -> None:
+        """Raise LostRaceError unless the file has this version. None means that the file must be absent."""
         if version is None:
             is_same = name not in os.listdir(self._folder)
         else:
@@ -132,7 +138,7 @@ class FolderTarget(Target):
     def _upload(self, call: TargetCall, name: str, file: BinaryIO) -> None:
         with self._draft(call.pieces(file), "upload") as draft:
             call.step()
-            now = draft.stat().st_mtime  # by the clock that has dated the others
+            now = draft.stat().st_mtime  # A file server dates the drafts by its own clock, so we compare with that.
             draft.replace(self._folder / name)
         sync(self._folder)
         # An upload also clears away the drafts that killed processes have left.
@@ -156,7 +162,7 @@ class FolderTarget(Target):
             except FileNotFoundError:
                 if not path.is_symlink():
                     continue  # it was pruned just now
-                found = path.lstat()
+                found = path.lstat()  # A dangling link is listed, so that a backup behind it does not seem absent.
             yield Entry(path.name, found.st_size, found.st_mtime)
 
     def _delete(self, names: Sequence[str]) -> None:
@@ -164,7 +170,7 @@ class FolderTarget(Target):
             (self._folder / name).unlink(missing_ok=True)
 
     def _is_made(self) -> bool:
-        """Whether the folder is there. Only one below the target may be missing."""
+        """Whether the folder is there. Raises OSError if the target's own folder is missing."""
         try:
             if self._folder != self._top and self._folder.name not in os.listdir(self._folder.parent):
                 return False
@@ -178,7 +184,7 @@ class FolderTarget(Target):
 
     @contextmanager
     def _draft(self, pieces: Iterable[bytes], label: str) -> Iterator[Path]:
-        """A hidden file with these bytes on disk. It is removed unless it was renamed."""
+        """Write these bytes into a hidden file, and sync it. It is removed after the block unless it was renamed."""
         if not self._is_made():
             self._folder.mkdir(exist_ok=True)
             sync(self._folder.parent)
@@ -200,7 +206,10 @@ class FolderTarget(Target):
 
     @contextmanager
     def _locked(self, call: TargetCall) -> Iterator[bool]:
-        """Keep the writers of the previous release out. Gives False if one of them is inside."""
+        """Hold the shared lock, which keeps the writers of the previous release out, and yield True.
+
+        If such a writer has the lock, wait for it. From FOLDER_WAITS_FOR_NOBODY_LEVEL on, yield False instead.
+        """
         with open(self._folder / _LOCK, "a+b", opener=_private) as lock:
             has_lock = _share(lock)
             while not has_lock and self._level() < FOLDER_WAITS_FOR_NOBODY_LEVEL:

@@ -1,8 +1,12 @@
 """Reads everything at a backup target, in order to tell what is damaged and which times can be restored.
 
-`inspect` first downloads and verifies each base. It then reads the log once, and follows a `Walk` (chain.py) from every
-base through it, as a restore from that base would. Each walk gives a `Span` of time that can be restored. For example,
-a log with a gap from 10:00 to 10:05 and a new base after it gives one span up to 10:00, and another from 10:05 on.
+`inspect` first downloads and verifies each *base*, or whole backup. It then reads the log of changes once, in the order
+of its numbered *segments*. From every base, a `Walk` follows the log's frames as a restore from that base would, until
+they no longer fit. Each walk gives a `Span` of time that can be restored. For example, a log with a gap from 10:00 to
+10:05 and a new base after it gives one span up to 10:00, and another from 10:05 on.
+
+A backup is *good* if it was read with a quorum, from a copy that was not in doubt. Only good backups begin walks. A
+backup key is *lost* if the present key does not lead to it, so that its files cannot be read.
 """
 
 from __future__ import annotations
@@ -64,18 +68,20 @@ async def inspect(target: Target, scratch: Scratch, reaches: int = 0) -> Inspect
             _note_lost_key(result, error)
     await log.list()
     last = last_number(log.parts, backups, reaches)
-    # Old backups outlive their log. The latest one needs all of its own.
+    # Old backups outlive their log, so reading begins at the oldest file of the log. But the latest base needs all
+    # segments after it, so reading begins earlier if the first of those are missing.
     number = min([first_number(latest, backups), *(part.first for part in log.parts)])
     # One walk begins with an empty store at the first segment, because a cluster ships before it has a base.
     walks = _Walks([(1, None, NOTHING), *((first_number(backup, backups), backup, head) for backup, head in bases)])
-    # Each round reads up to the next segment that is missing or damaged, which no walk gets past.
+    # `number` is the next segment to read. Each round reads on until a segment is missing or damaged. No walk gets past
+    # such a segment, so `skip_to` ends them all, and the next round begins with the log's next file.
     while number <= last:
         walks.skip_to(number)
         try:
             async with aclosing(log.read(number, last)) as parts:
                 async for part, data in parts:
                     for segment in segments_in(part.name, data):
-                        if segment.number == number:
+                        if segment.number == number:  # A merged file may begin with segments that were read already.
                             walks.take(segment)
                             number += 1
                             result.segments += 1
@@ -84,6 +90,7 @@ async def inspect(target: Target, scratch: Scratch, reaches: int = 0) -> Inspect
             number = log.next_after(number, last)
             walks.skip_to(number)
         except LogError as error:
+            # A missing segment is no finding if it is older than the whole log, and the latest base does not need it.
             was_pruned = bool(log.parts) and number < min(log.parts[0].first, first_number(latest, backups))
             if not was_pruned:
                 result.findings.append(str(error))
@@ -108,7 +115,7 @@ def _note_lost_key(result: Inspection, error: LostKeyError) -> None:
 
 
 async def _verified(target: Target, scratch: Scratch, backup: Backup, result: Inspection) -> Head | None:
-    """The head of a backup that is whole and good."""
+    """Download and check a backup, and note the outcome in `result`. Returns its head if it is whole and good."""
     with scratch() as file:
         try:
             await target.download(backup.name, file)
@@ -119,6 +126,7 @@ async def _verified(target: Target, scratch: Scratch, backup: Backup, result: In
                 raise
             return None  # it was pruned meanwhile
         except BackupKeyError:
+            # A wrong key is no damage, so it must not become a finding below.
             raise
         except BackupError as error:
             result.findings.append(str(error))
@@ -130,7 +138,10 @@ async def _verified(target: Target, scratch: Scratch, backup: Backup, result: In
 
 
 class _Walks:
-    """The walks from all bases in one pass over the log. Two that reach the same state go on as one."""
+    """The walks from all bases in one pass over the log. Two that reach the same state go on as one.
+
+    A walk *waits* until the pass gets to its base's first segment. It is then *going*, and becomes a span when it ends.
+    """
 
     def __init__(self, bases: list[tuple[int, Backup | None, Head]]) -> None:
         self.spans: list[Span] = []
@@ -141,27 +152,35 @@ class _Walks:
         store, until it takes a frame."""
 
     def skip_to(self, number: int) -> None:
-        """End all walks that need a segment below this one."""
+        """Jump to this segment. All walks that need an earlier segment end, whether they are going or waiting."""
         self._begin(number - 1)
         for walk in [*self._going]:
             self._end(walk)
 
     def take(self, segment: Segment) -> None:
+        """Show the next segment to all walks, including those that begin with it."""
         self._begin(segment.number)
         for frame in segment.frames:
             moved = [walk for walk in self._going if walk.takes(segment.cluster_id, frame)]
             if moved:  # These walks now have the same state, so one of them goes on for all, from the earliest moment.
                 self._going[moved[0]] = min(self._going.pop(walk) or frame.at for walk in moved)
-                # Another walk has got past the point at which these broke off, so their spans end there.
+                # A walk has `broken_at` since the first frame that did not fit. Another walk has now got past that
+                # point, so the broken walks will not go on, and their spans end.
                 for walk in [walk for walk in self._going if walk.broken_at is not None]:
                     self._end(walk)
 
     def finish(self) -> float | None:
-        """End all walks, and join their spans. Returns where the log breaks off, if none has reached its end."""
+        """End all walks, and join their spans.
+
+        If all the last walks are stuck at frames that do not fit, this returns when the log breaks off, and else None.
+        """
+        # A base may have no segments after it yet. Its walk still gives a span, of a single moment.
         self._begin(self._waiting[-1][0] if self._waiting else 0)
         breaks = [walk.broken_at for walk in self._going]
-        self.skip_to(0)
+        self.skip_to(0)  # No walk waits any more, so this only ends those that are going.
         joined: list[Span] = []
+        # Spans that end in the same state are joined, because the store did not change between them. A span that lies
+        # within the one before it is dropped.
         for span in sorted(self.spans):
             if joined and (span.cluster_id, span.revision) == (joined[-1].cluster_id, joined[-1].revision):
                 joined[-1].end = max(joined[-1].end, span.end)
@@ -171,10 +190,12 @@ class _Walks:
         return breaks[-1] if breaks and None not in breaks else None
 
     def _begin(self, number: int) -> None:
+        """Begin the waiting walks whose first segment is this one or an earlier one."""
         while self._waiting and self._waiting[0][0] <= number:
             _, base, head = self._waiting.popleft()
             self._going[Walk(base, head)] = head.made_at
 
     def _end(self, walk: Walk) -> None:
+        """Turn a walk into a span. A walk from the empty store that took no frame gives none."""
         if begin := self._going.pop(walk):
             self.spans.append(Span(begin, walk.moment, walk.cluster_id, walk.revision))

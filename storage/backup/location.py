@@ -1,11 +1,16 @@
-"""Where backups are kept, as people write it: a folder, s3://BUCKET/PREFIX, or gs://BUCKET/PREFIX.
+"""Parses where backups are kept, as people write it: a folder, file:///PATH, s3://BUCKET/PREFIX or gs://BUCKET/PREFIX.
 
-A URL takes no credentials, since command lines and settings are shown in many places. An error about a URL quotes
-nothing that could be one.
+A URL takes no credentials, because command lines and settings are shown in many places. An error about a URL quotes
+nothing that could be a credential.
 
-People paste such a text with blanks, quotes or a comment around it, which `spelling.plain` removes. Release 0.4.0 took
-those for a part of the name, and may have stored backups there. So a URL is parsed both *normalized* and as it was
-*typed*, and the typed place is preferred if it has data.
+People paste such a text with blanks, quotes or a comment around it. Release 0.4.0 took those for a part of the name,
+and may have stored backups there. So a URL is parsed twice: *normalized*, without those additions, and as it was
+*typed*. If the two differ, the outcome is one of these:
+
+    s3://bucket/shop # live    the prefix is "shop", unless the target later finds objects under "shop # live"
+    s3://bucket/shop #2        the prefix is "shop #2", because a # directly before a word may belong to the name
+
+`spelling` has the rules for such additions, which all settings share.
 """
 
 from __future__ import annotations
@@ -23,6 +28,7 @@ from transport.errors import QuorateError
 from transport.util.paths import is_quoted, lacks_home
 
 _URL: Final = re.compile(r"\W*([a-z][a-z0-9+.-]*)://(.*)", re.IGNORECASE | re.DOTALL)
+"""Its groups are the scheme and the rest. It allows blanks and quotes in front, so that `is_url` takes raw text."""
 _BUCKET: Final = re.compile(r"[A-Za-z0-9][\w.-]*", re.ASCII)
 _ENDPOINT: Final = re.compile(r"https?://(\[[0-9a-fA-F:.]+\]|[\w.-]+)(:\d{1,5})?(/[\w./-]*)?", re.ASCII)
 _REGION: Final = re.compile(r"[\w-]*", re.ASCII)
@@ -36,13 +42,14 @@ class LocationError(QuorateError):
 
 @frozen
 class Bucket:
-    """A prefix in a bucket of S3, its kin or Google.
+    """A prefix in a bucket of Amazon S3, of a service with the same API, or of Google Cloud Storage.
 
     endpoint, region: "" for what the AWS_* variables say.
-    is_first_start: the URL confirms that founders may begin with an empty store.
+    is_first_start: the URL has first-start=true, so founders that find no backup may begin with an empty store.
     is_google: the URL begins with gs://.
-    typed_prefix: the prefix with the blanks or the comment that were typed after it, if any.  Backups may be there.
-    may_have_comment: the end of the prefix may have been meant as a comment.
+    typed_prefix: the prefix with the blanks or the comment that were typed after it, or "". The target uses it in place
+        of `prefix` if it has objects.
+    may_have_comment: the prefix was kept as it was typed, although its end may have been meant as a comment.
     """
 
     name: str
@@ -64,8 +71,8 @@ def is_url(text: str) -> bool:
 
 
 def parse_location(text: str) -> Path | Bucket:
-    """The folder or the bucket. Raises LocationError, also if the extra for buckets is missing."""
-    plain = spelling.plain(text)
+    """The folder or the bucket. Raises LocationError, also for a bucket if the package obstore is not installed."""
+    plain = spelling.plain(text)  # This removes the blanks, the quotes and the comment.
     if not plain.isprintable():
         raise LocationError("it has characters that cannot be printed, such as a line end: leave them out")
     if text and not plain:
@@ -79,7 +86,8 @@ def parse_location(text: str) -> Path | Bucket:
     normalized = evolve(normalized, prefix=spelling.trimmed(normalized.prefix).strip("/"))
     if not isinstance(typed, Bucket) or typed == normalized:
         return normalized
-    # If the difference may be a real part of the name, or is not in the prefix alone, the URL counts as it was typed.
+    # The two readings differ. The typed one wins if the "comment" may be a part of the name, as in `shop #2`, or if
+    # they differ in more than the prefix, for example because the options come after the #.
     if spelling.may_be_comment(text) or evolve(typed, prefix=normalized.prefix) != normalized:
         return evolve(typed, may_have_comment=True)
     # Only a listing can tell whether the typed prefix has data, so the target decides later.
@@ -87,6 +95,7 @@ def parse_location(text: str) -> Path | Bucket:
 
 
 def _parse_folder(text: str) -> Path:
+    """The folder that a text names. A mistyped URL is refused, because it would otherwise pass for a relative path."""
     if spelling.plain(text).lower().startswith("s3:"):
         raise LocationError("a bucket's URL begins with s3://, as in s3://BUCKET/PREFIX")
     if spelling.plain(text).lower().startswith("gs:/"):
@@ -101,7 +110,7 @@ def _parse_folder(text: str) -> Path:
 
 
 def _as_typed(text: str) -> Path | Bucket | None:
-    """The place that 0.4.0 has used for this URL, which took every character for a part of it."""
+    """The place that 0.4.0 used for this URL, with blanks and comments as part of it. None if it is not valid so."""
     text = text.strip("\r\n\ufeff")
     try:
         return _parse_url(text) if text.isprintable() and not is_quoted(text) else None
@@ -127,11 +136,12 @@ def _parse_url(text: str) -> Path | Bucket:
 
 
 def anchored(text: str) -> str:
-    """The same place for a process with another working directory."""
+    """Make a folder's path absolute, so that a process with another working directory finds the same place."""
     return str(_parse_folder(text).absolute()) if text and not is_url(text) else text
 
 
 def _parse_bucket(text: str) -> Bucket:
+    """Parse what follows s3:// or gs://."""
     path, _, query = text.partition("?")
     name, _, prefix = path.partition("/")
     pairs = parse_qsl(query, keep_blank_values=True)

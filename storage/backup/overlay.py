@@ -1,10 +1,14 @@
-"""The changes of many frames, laid over a base to give a new backup.
+"""Lays the changes of a target's log over a base, or whole backup, to give the backup of a later moment.
 
-Only the last change of each key counts. Changes gather in memory, and go to a file in sorted runs when they are many.
-The runs and the base are then merged in one pass. All methods block, and raise the files' OSError.
+`ChangeOverlay` gathers the changes from the log's *frames*, and keeps only the last change of each key. It is an
+external sort: when the changes take too much memory, they go to a temporary file as a sorted *run*. `Overlaid` then
+merges the runs and the base in one pass. All methods block, and raise the files' OSError.
 
-`ChangeOverlay` gathers the changes, and `Overlaid` does the merge. A *sweep* is a large delete that was still in
-progress at the last frame. The merge completes it, by leaving out the keys that it would have removed.
+A frame has each changed key's *record*, which is a *head* with its revisions, lease and deadline, followed by its
+value. A backup has the values and the heads in separate lists, so the merge splits each record.
+
+A *sweep* is a large delete that was still in progress at a cluster's last frame. The merge completes it, by leaving out
+the keys that it would have removed.
 """
 
 from __future__ import annotations
@@ -38,21 +42,27 @@ from storage.kv.state.records import (
 )
 
 HELD_BYTES_MAX = 32 << 20
+"""The most memory that changes take before they are written as a run."""
 BLOCK_BYTES: Final = 1 << 20
 """A block of the new backup ends once it has got so much from the changes."""
 
 _RUN_BLOCK_BYTES: Final = 64 << 10
+"""A run is stored in blocks of this size, because the merge holds one block of each run in memory."""
 _CHANGE_OVERHEAD_BYTES: Final = 200
+"""About what a change takes in memory beside its key and its record."""
 _KEY: Final = itemgetter(0)
 
 Change: TypeAlias = tuple[bytes, bytes | None, int]
-"""A key, its record or None, and the TTL of its lease or 0."""
+"""A key, its record or None if it was deleted, and the TTL of its lease or 0."""
 
 _decode_run_block: Final = Decoder(list[Change]).decode
 
 
 class ChangeOverlay:
-    """The frames of one walk (chain.py). spill: an empty file. buffer_bytes: a limit for the first run."""
+    """The changes of the frames that a restore takes, which may come from several successive clusters.
+
+    spill: an empty file for the runs. buffer_bytes: a lower limit than HELD_BYTES_MAX for the first run.
+    """
 
     def __init__(self, spill: BinaryIO, buffer_bytes: float = inf) -> None:
         self._spill, self._buffer_bytes = spill, buffer_bytes
@@ -62,8 +72,8 @@ class ChangeOverlay:
         self._runs: list[list[tuple[int, int]]] = []
         """The offset and the length of each block of each run."""
         self._ends: list[Frame] = []
-        """The last frame of each cluster. A successor continues neither its predecessor's large deletes nor its log's
-        time, so each cluster's are needed."""
+        """The last frame of each cluster, with the sweeps that it left unfinished and the time of its Raft log. A
+        successor continues neither of these, so each cluster's frame is needed."""
         self.first_revision = 0
         """The revision of the first frame."""
 
@@ -71,10 +81,12 @@ class ChangeOverlay:
         """Take the next frame."""
         self.first_revision = self.first_revision or frame.revision
         if frame.kind == "takeover" or not self._ends:
+            # A new cluster begins. The changes in the earlier last frames are dropped, to free their memory.
             self._ends = [*(replace(end, changes={}) for end in self._ends), frame]
         self._ends[-1] = frame
         for key, record in frame.changes.items():
             lease = lease_of(record) if record else 0
+            # The frame has no TTL for a lease that had ended before it was shipped, so such a key gets the shortest.
             self._held[key] = key, record, lease and frame.ttls_ms.get(lease, TTL_MIN_MS)
             self._held_bytes += len(key) + len(record or b"") + _CHANGE_OVERHEAD_BYTES
         # The runs grow, because the merge needs memory for each run, and a long log would give too many small runs.
@@ -87,12 +99,14 @@ class ChangeOverlay:
         return [sweep for end in self._ends for sweep in end.sweeps]
 
     def changes(self) -> Iterator[Change]:
-        """The last change of each key in order, and then one that is above all keys and does nothing."""
+        """Yield the last change of each key in order, and then a sentinel: the deletion of a key above all others."""
+        # `merge` yields equal keys in the order of its inputs, so the first change of each key is its latest.
         latest_first: list[Iterable[Change]] = [self._sorted(), *map(self._read_run, reversed(self._runs))]
         last = None
         for key, record, ttl_ms in heapq.merge(*latest_first, key=_KEY):
             if key != last:
                 last = key
+                # A deadline from LOG_TIME_BASE on is that of a claim, a consumer's hold on an item of a queue.
                 if record and record[0] == IS_TIMED and deadline_of(record) >= LOG_TIME_BASE:
                     yield key, self._with_time_left(record), ttl_ms
                 else:
@@ -100,7 +114,11 @@ class ChangeOverlay:
         yield ALL_KEYS[1], None, 0
 
     def _with_time_left(self, claim: bytes) -> bytes:
-        """Convert a claim's deadline from its cluster's log time to the time that is left, as a backup has it."""
+        """Convert a claim's deadline to the time that is left, as a backup has it.
+
+        The record has the deadline by the clock of Raft's log, which means nothing to another cluster.
+        """
+        # Revisions rise from one cluster to the next, so the claim's revision shows which cluster wrote it.
         end = next((end for end in self._ends if revision_of(claim) <= end.revision), self._ends[-1])
         return with_deadline(claim, as_time_left(deadline_of(claim), end.time_ms))
 
@@ -129,13 +147,16 @@ class Overlaid:
     def __init__(self, head: Head, base: BackupReader | None, overlay: ChangeOverlay) -> None:
         self.head = head
         self.keys = self.bytes = 0
-        """They are right once all pairs are read."""
+        """The number of keys, and the bytes of keys and values. Both are right only once all pairs are read. Until the
+        base has been read, `bytes` counts only the difference that the changes make."""
         self.heads: list[bytes] = []
         self.ttls_ms: dict[str, int] = {}
         self.deadlines: dict[str, int] = {}
         self._base, self._overlay = base, overlay
         self._pairs: list[Pair] = []
+        """The block that is being filled. `heads`, `ttls_ms` and `deadlines` are filled along with it."""
         self._added_bytes = 0
+        """How much of that block comes from the changes."""
 
     def pairs(self) -> Iterator[list[Pair]]:
         """All pairs, in blocks and in the order of the keys.
@@ -149,7 +170,7 @@ class Overlaid:
                 heads, start = base.heads or self._new_heads(base, pairs), 0
                 keys = all_key_bytes([*map(_KEY, pairs)])
                 # For each change within this block of the base: keep the pairs before it, skip the pair that it
-                # replaces, and add the change. The last change is above all keys, so `next` never runs out.
+                # replaces, and add the change. The sentinel is above all keys, so `next` never runs out.
                 while keys and change[0] <= keys[-1]:
                     at = bisect_left(keys, change[0], start)
                     if at > start:
@@ -178,7 +199,7 @@ class Overlaid:
         file.seek(0)
 
     def _new_heads(self, base: BackupReader, pairs: list[Pair]) -> list[bytes]:
-        """Make up the heads for a backup of release 0.2.0 or earlier, which has no revisions."""
+        """Make up the heads for a base of release 0.2.0 or earlier, whose keys have no revisions."""
         new = first_head(self._overlay.first_revision)
         return [with_deadline(new, base.deadlines.get(text, 0)) for text, _ in pairs]
 
@@ -191,7 +212,7 @@ class Overlaid:
             self.deadlines |= _of_pairs(base.deadlines, pairs)
 
     def _put(self, key: bytes, record: bytes | None, ttl_ms: int) -> bool:
-        """Add a change to the block; returns whether that is full."""
+        """Add a changed key to the block, or nothing for a deleted key. Returns whether the block is full."""
         if record:
             text, value = key_text(key), value_of(record)
             self._pairs.append((text, value))
@@ -205,7 +226,7 @@ class Overlaid:
         return self._added_bytes >= BLOCK_BYTES
 
     def _flush(self) -> Iterator[list[Pair]]:
-        """Give out the block, without the keys that large deletes have yet to remove, and begin the next."""
+        """Yield the block, without the keys that the sweeps have yet to remove, and begin the next block."""
         pairs = self._pairs
         if sweeps := self._overlay.sweeps:
             rows = enumerate(zip(all_key_bytes([*map(_KEY, pairs)]), self.heads, strict=True))

@@ -1,11 +1,16 @@
-"""Turning a target into an ordinary backup file: a base, with the log's changes up to the end or to a time.
+"""Turns a target into an ordinary backup: a base, with the log's changes up to the end or up to a time.
 
-chain.py has the rules, and overlay.py makes the file. A leader may merge and prune meanwhile, so nothing counts as
-missing before a new listing shows the same.
+A *base* is a whole backup. The *log* has the later changes as *frames* in numbered *segments*, and a *part* is a file
+with one segment or several merged ones. A leader may merge and prune these files while we read them, so nothing counts
+as missing before a new listing shows the same.
 
-`fetched` lists the bases and the log. `_Replay` then downloads the latest base that is early enough, and walks the log
-from there. If a takeover shows that founders have restored another base, it begins again with that one. `LogReader`
-reads the log's parts ahead, and `replayed` also writes the result to a file.
+1. `fetched` lists the bases and the end of the log.
+2. `_Replay` downloads the latest base that is early enough.
+3. `LogReader` reads the parts after that base, several at a time. A `Walk` decides which of their frames lead on from
+   the base, and a `ChangeOverlay` gathers the changes of those frames.
+4. A *takeover* is the frame in which the founders of a new cluster say what they have restored. If they have restored
+   another base, `_Replay` begins again with that one.
+5. The result is a `ReplayedBackup`, whose `read` merges the base and the changes. `replayed` also writes it to a file.
 """
 
 from __future__ import annotations
@@ -35,12 +40,14 @@ from transport.version import __version__
 READS_MAX: Final = 12
 """How many parts are read at a time."""
 AHEAD_BYTES_MAX: Final = 32 << 20
+"""No further read begins while the parts that were read ahead have so many bytes."""
 WINDOW_NAMES: Final = 5000
 """How many names one listing of the older log has. That is more than the widest merge, with all the parts within it."""
 TRIES: Final = 3
 _PAUSES: Final = wait_incrementing(0.25, 0.25)
 SAME_MOMENT_S: Final = 0.002
-"""Moments are shown rounded up to a millisecond."""
+"""A walk that is this close to the wanted time has reached it. Our messages round times up to a millisecond, so a time
+that you copy from one into --at is slightly later than the change that it dates."""
 
 Scratch: TypeAlias = Callable[[], AbstractContextManager[BinaryIO]]
 """Opens an empty temporary file."""
@@ -57,7 +64,7 @@ class RestoreStage(Enum):
 
 
 OnProgress: TypeAlias = Callable[[RestoreStage, int, int], None]
-"""Is told a stage, how much of it is done, and its total. It is also called from other threads."""
+"""Is called with a stage, how much of it is done, and its total. The calls may come from other threads."""
 
 
 class DamagedBaseError(BackupError):
@@ -67,9 +74,10 @@ class DamagedBaseError(BackupError):
 class BrokenLogError(BackupError):
     """A part that the restore needs is missing or damaged.
 
-    number: the first segment that cannot be read. moment: the last one that can be restored; 0 if there is none.
-    part: the damaged object, with the last moment that can be restored without it; None if a part is missing.
-    is_spare: other objects have all of its segments that are needed.
+    number: the first segment that cannot be read.
+    moment: the last time that can be restored; 0 if there is none.
+    part: the damaged file, and the last time that can be restored if it is removed. It is None if a part is missing.
+    is_spare: other files have all the segments that are needed from the damaged one, so it can be removed without loss.
     """
 
     def __init__(
@@ -85,12 +93,13 @@ class ReplayedBackup:
 
     file: from `replayed`, a backup of the state that has yet to be checked. From `fetched`, it is only the base. It is
         None if there is no such file.
-    head: describes the state, and its time is the moment that was found.
+    head: the state's cluster and revision, and in `made_at` the time at which the store had that state.
+    base: the backup with which the replay began; None if it began with an empty store.
     is_replayed: whether the log has added to the base.
     lacks: which changes up to the wanted time could not be restored, and why; "" if none are known.
     next_at: the time of the first change that was left out as too late.
     last_number: the number of the log's last segment.
-    read: begins to read the state, without the need for a file of it.
+    read: returns a new reader of the whole state, which needs no file of it.
     walk: the walk that has led to the state, which can go on with the segment `next_number`.
     """
 
@@ -128,6 +137,7 @@ async def replayed(
                     await in_thread(partial(state.write, file))
                 yield evolve(found, file=file)
         else:
+            # The log has added nothing, so the base's own file is the result. `read` has moved its position.
             if found.file:
                 found.file.seek(0)
             yield found
@@ -151,6 +161,7 @@ async def fetched(
     for attempt in range(1, TRIES + 1):
         with ExitStack() as files:
             try:
+                # Only the segments after the latest base are listed now, because most restores need no others.
                 await log.list(tail_number(backups))
                 found = await _Replay(target, log, backups, scratch, at, reaches, on_progress=on_progress).find(files)
             except (BrokenLogError, TargetError):
@@ -163,12 +174,17 @@ async def fetched(
 
 
 async def list_window(folder: Target, first: int) -> tuple[list[Part], int | None]:
-    """Some parts from a segment on, and the segment with which the next window begins; None at the log's end."""
+    """List up to WINDOW_NAMES parts from segment `first` on, which is called a *window* of the log.
+
+    Returns the parts, and the segment with which the next window begins, or None at the log's end.
+    """
     entries = await folder.entries(part_name(first - 1), WINDOW_NAMES)
     parts = parts_in(entries)
     if len(entries) < WINDOW_NAMES or not parts:
         return parts, None
-    # A merged part is listed after those within it, so a window ends where no merge reaches across.
+    # Parts are listed by their last segment, so a listing that was cut off may show single segments without the merged
+    # part that replaces them. No merge reaches across a multiple of the widest merge, `LEVELS[-1]`, so the window ends
+    # at the last such multiple. If there is none after `first`, it ends at its last part, and always moves on.
     aligned = parts[-1].last // LEVELS[-1] * LEVELS[-1]
     end = aligned if aligned > first else max(parts[-1].last, first + 1)
     return [part for part in parts if part.last < end], end
@@ -180,7 +196,7 @@ class LogReader:
     def __init__(self, target: Target, buffer_bytes: float = inf) -> None:
         self.buffer_bytes = buffer_bytes
         self.parts: Sequence[Part] = ()
-        """Those of the last `list`."""
+        """The parts that the last call of `list` has found, from the segment `_listed_from` on."""
         self._folder = target.below(FOLDER)
         self._listed_from = 1
 
@@ -194,12 +210,17 @@ class LogReader:
         return any(part.first > number for part in parts_in(await self._folder.entries(limit=1)))
 
     async def read(self, first: int, last: int) -> AsyncGenerator[tuple[Part, bytes]]:
-        """The parts with these segments. They may have others too. Raises LogError at a gap."""
-        misses = 0
+        """Yield the parts with the segments from `first` to `last`, each with its bytes. Raises LogError at a gap.
+
+        A merged part may also have segments outside of that range, which the caller has to skip.
+        """
+        misses = 0  # How often in a row the segment `first` was not found.
         while first <= last:
+            # Each round reads either one window of the older log, or everything that `list` has found.
             is_older = first < self._listed_from
             parts, end = await list_window(self._folder, first) if is_older else (self.parts, None)
             until = min(last, end - 1) if end else last
+            # `hole` is the error for the first missing segment, if there is one, and `chosen` are the parts before it.
             chosen, hole = route(parts, first, until)
             async with aclosing(self._fetch(chosen)) as fetched:
                 async for part, stored in fetched:
@@ -208,7 +229,8 @@ class LogReader:
                         break
                     yield part, stored.data
                     first, misses = part.last + 1, 0
-            # A leader may have merged the missing parts meanwhile, so list again before giving up.
+            # A leader may have merged the missing parts meanwhile, so list again before giving up. A window of the
+            # older log is listed anew by the next round anyway.
             if hole:
                 if (misses := misses + 1) == TRIES:
                     raise hole
@@ -221,6 +243,7 @@ class LogReader:
 
     async def _fetch(self, parts: Sequence[Part]) -> AsyncGenerator[tuple[Part, Stored | None]]:
         """Yield each part with its content, or None if it is gone. The next parts are read meanwhile."""
+        # `reads` are the tasks whose parts have not been yielded yet, and `ahead_bytes` is the size of those parts.
         reads: deque[asyncio.Task[Stored | None]] = deque()
         begun = ahead_bytes = 0
         ahead_max = min(AHEAD_BYTES_MAX, self.buffer_bytes)
@@ -238,7 +261,7 @@ class LogReader:
 
     @retry(retry=retry_if_exception_type(TargetError), stop=stop_after_attempt(TRIES), wait=_PAUSES, reraise=True)
     async def _read(self, part: Part) -> Stored | None:
-        """One failure among hundreds of reads must not cost the whole restore."""
+        """Read a part, with retries, because one failure among hundreds of reads must not cost the whole restore."""
         return await self._folder.read(part.name, max(part.entry.size, SMALL_BYTES_MAX))
 
 
@@ -266,10 +289,10 @@ class _Replay:
         self._bases |= {backup.name: backup for backup in (backups if at is None else bases_until(backups, at))}
 
     async def find(self, files: ExitStack) -> ReplayedBackup:
-        """The state. Its file is closed with `files`."""
+        """Try the latest base, and then any base to which an attempt refers. `files` closes the files of the result."""
         outcome: ReplayedBackup | str = next(reversed(self._bases))
         while isinstance(outcome, str):
-            files.close()
+            files.close()  # This removes the temporary files of the previous attempt.
             outcome = await self._from(self._bases.pop(outcome), files)
         return outcome
 
@@ -293,15 +316,19 @@ class _Replay:
         with _reading_base():
             reader = read_base()
         head = reader.head if reader else NOTHING
-        if base and head.made_at > self._until:  # Its name has only whole seconds, so it looked early enough.
+        # A base's name has only whole seconds, so it may have looked early enough. The base before it is tried then,
+        # and `setdefault` makes sure that at least the empty store is left to try.
+        if base and head.made_at > self._until:
             self._bases.setdefault("", None)
             return next(reversed(self._bases))
         walk = Walk(base, head, self._until)
         overlay = ChangeOverlay(files.enter_context(self._scratch()), self._log.buffer_bytes)
-        # The log does not continue a program's own state, or a backup that is stale or in doubt.
+        # The log does not continue the state of a program's own state machine, a backup of a copy that may be damaged,
+        # or one that was read without a quorum.
         is_alone = head.app or head.doubt or head.stale
         number = first_number(base, self._backups)
         lacks, number = ("", number) if is_alone else await self._follow(walk, overlay, number)
+        # A takeover has shown that its founders restored another base. We try that one, unless we have done so before.
         if walk.other_base is not None and walk.other_base in self._bases:
             return walk.other_base
         head = Head(walk.revision, walk.cluster_id, walk.moment, __version__) if walk.has_moved else head
@@ -313,20 +340,26 @@ class _Replay:
         return ReplayedBackup(file, head, base, walk.has_moved, lacks, walk.next_at, self._last, read, walk, number)
 
     async def _follow(self, walk: Walk, overlay: ChangeOverlay, number: int) -> tuple[str, int]:
-        """Take the frames from a segment on; returns what the state lacks, and the segment to go on with."""
+        """Walk the log from segment `number` on, and gather the changes in `overlay`.
+
+        Returns what the state lacks, in words, and the segment to go on with. Raises BrokenLogError if a missing or
+        damaged part keeps the walk from the wanted time.
+        """
 
         def take(part: Part, data: bytes) -> None:
             nonlocal number
             for segment in segments_in(part.name, data):
-                if segment.number == number <= self._last:
+                if segment.number == number <= self._last:  # A merged part may have earlier and later segments too.
                     for frame in segment.frames:
                         if walk.takes(segment.cluster_id, frame):
                             overlay.add(frame)
                         elif walk.next_at is not None:
-                            return
+                            return  # The frame is too late. `number` stays, because the segment is not finished.
                     number += 1
                     self._on_progress(RestoreStage.FOLLOW, number - start, self._last + 1 - start)
 
+        # These describe a damaged part for the error. `reading` is the part that is being decoded, with the time that
+        # the walk had reached before it, and `first` is the first segment that is needed from it.
         reading: tuple[Part, float] | None = None
         start = first = number
         try:
@@ -353,7 +386,8 @@ class _Replay:
     def _ends_with_key(self, walk: Walk, error: WrongKeyError) -> str:
         """Say what the state lacks if the rest of the log needs another key, or raise the error.
 
-        A restore up to a time may end there. A restore of the latest state must not, because it would seem complete.
+        A restore up to a time may end there, if it has got any state. A restore of the latest state must not, because
+        it would seem complete.
         """
         if self._until == inf or not walk.moment:
             raise error
@@ -361,7 +395,7 @@ class _Replay:
 
 
 def _is_spare(part: Part, first: int, parts: Sequence[Part]) -> bool:
-    """Whether other parts have its segments from a number on, as they do until a merge has deleted them."""
+    """Whether other parts have this part's segments from `first` on, as they do for a while after a merge."""
     _, hole = route([one for one in parts if one.name != part.name], first, part.last)
     return hole is None
 
@@ -380,6 +414,7 @@ def _lacks(walk: Walk) -> str:
 
 @contextmanager
 def _reading_base() -> Iterator[None]:
+    """Turn a BackupError into DamagedBaseError, for which the caller can advise another base."""
     try:
         yield
     except BackupError as error:

@@ -1,16 +1,19 @@
-"""Decides which files a leader merges and deletes at its backup target, for actors/backups/compaction.py.
+"""Decides which files a leader merges and deletes at its backup target. The caller does the reading and writing.
 
-A target holds *bases*, which are whole backups, and a log of changes in numbered *segments*. A *part* is a file of the
-log with one segment, or with several that were merged. Any moment can be restored from a base and the log after it.
+A target holds *bases*, which are whole backups, and a log of changes in numbered *segments*. A base's `log_from` is the
+segment with which its log goes on, or 0 if its cluster shipped no changes. Any moment can be restored from a base and
+the log after it. A *part* is a file of the log with one segment, or with several that were merged. A part is *plain* if
+it can be read, and has neither a gap in the changes nor a *takeover*, with which a new cluster continues the log.
 
-The *anchor* is the latest base from before the retained time. It stays with all of the log after it, however old it
-is. A later base may go if the log leads to it from the one before, because every moment can then still be restored.
+`merges` chooses runs of small plain parts, because a restore needs a request for each file. Since no other parts are
+merged, the name of a merged part proves that it has no gap or takeover, and a new leader has to read only the few
+single segments. A takeover also keeps its own file in this way. The previous cluster's leader, which would create the
+segment with that number next, therefore always finds the name taken.
 
-Segments with a gap or a takeover are never merged. So the name of a merged part proves that it has neither, and a new
-leader reads only the few single segments. It also keeps a takeover's number taken, which fences the writer before it.
-
-A part is *plain* if it is whole and has neither a gap nor a takeover. A base's `log_from` is the segment with which its
-log goes on. The functions are pure, so `prune` may answer with parts that the caller has to read before it asks again.
+`prune` chooses what to delete. The *anchor* is the latest base that is older than --backup-retain. It stays with all of
+the log after it, however old it is, because the earliest retained moment needs it. A later base may go if the log leads
+to it from the base before, because every moment can then still be restored. `prune` cannot read files, so it may answer
+with parts that the caller has to read before it asks again.
 """
 
 from __future__ import annotations
@@ -26,11 +29,12 @@ from storage.backup.segments import Part, Segment, cover
 
 DAY_S: Final = 86_400
 LEVELS: Final = (64, 4096)
-"""Merging stays within aligned ranges of so many numbers, so that a change is uploaded at most once for each level."""
+"""The widths of merges, in segments. A merge stays within an aligned range, such as 64 to 127, and later 0 to 4095. So
+a change is uploaded again at most once for each width. These levels have nothing to do with the cluster's level."""
 SMALL_BYTES: Final = 256 << 10
-"""Larger parts are left alone: their bytes cost a restore more than their requests."""
+"""Larger parts are not merged, because a restore spends more time on their bytes than on their requests."""
 MERGED_BYTES_MAX: Final = 2 << 20
-"""A merge holds several copies of so much."""
+"""The largest merged part. It is small because a merge holds several copies of it in memory."""
 
 
 @frozen
@@ -50,7 +54,10 @@ class RetentionClocks:
     target: float
 
     def age_s(self, base: Backup) -> float:
-        """The age on which both agree. It is negative if either has the base in its future."""
+        """The lower of a base's ages by the two clocks, so that one wrong clock never deletes it early.
+
+        The age is negative if the base lies in the future of either clock.
+        """
         return min(self.leader - base.made_at, self.target - base.entry.modified_at)
 
 
@@ -58,9 +65,10 @@ class RetentionClocks:
 class Content:
     """What reading a part has shown.
 
-    is_plain: it is whole, and has neither a gap nor a takeover.
-    restored: the base from which a takeover in it began; "" for the log's beginning.
-    damage: why it cannot be read.
+    is_plain: the part may be merged, because it is whole, and has neither a gap nor a takeover.
+    restored: the name of the base that the founders of a takeover in the part have restored. It is "" if they restored
+        the log from its beginning without a base, and None if the part has no takeover from another cluster.
+    damage: why the part cannot be read, or "".
     """
 
     is_plain: bool
@@ -89,7 +97,8 @@ class Log:
         return [part for part in self.chain if max(part.first, first) < min(part.last + 1, end)]
 
     def hole(self, first: int, end: int) -> int:
-        """The last of these numbers that is missing or known as damaged; 0 if there is none."""
+        """The last number from `first` to below `end` that is missing or known as damaged; 0 if there is none."""
+        # Go backwards, and lower `end` to the beginning of each part that is whole and reaches up to it.
         for part in reversed(self.between(first, end)):
             if part.last < end - 1 or (part.name in self.contents and self.contents[part.name].damage):
                 break
@@ -101,7 +110,7 @@ class Log:
         return part.name not in self.contents or self.contents[part.name].is_plain
 
     def unread_singles(self, parts: Iterable[Part]) -> list[Part]:
-        """Those that may hide a gap or a takeover."""
+        """The single segments among these parts that were not read. Only they can hide a gap or a takeover."""
         return [part for part in parts if part.first == part.last and part.name not in self.contents]
 
 
@@ -115,7 +124,7 @@ class PruningPlan:
 
 
 def merges(log: Log) -> list[list[Part]]:
-    """Runs of parts that should each become one, at the lowest level that has any. The last segment is in none."""
+    """Runs of parts that should each become one, at the smallest width that has any. The last segment is in none."""
     for width in LEVELS:
         if runs := [run for run in _runs(log, width) if len(run) > 1]:
             return runs
@@ -125,6 +134,7 @@ def merges(log: Log) -> list[list[Part]]:
 def _runs(log: Log, width: int) -> Iterator[list[Part]]:
     """Runs of small neighbouring parts, each within one aligned range of `width` numbers that the log has passed."""
     small = (part for part in log.chain if part.entry.size < SMALL_BYTES and log.may_be_plain(part))
+    # A range is merged only once the log's last segment is in a later range, so that no segment can be added to it.
     within = (part for part in small if part.first // width == part.last // width < log.last // width)
     for _, parts in groupby(within, lambda part: part.first // width):
         run: list[Part] = []
@@ -141,21 +151,25 @@ def _runs(log: Log, width: int) -> Iterator[list[Part]]:
 def prune(
     backups: Sequence[Backup], log: Log, cluster_id: str, policy: RetentionPolicy, clocks: RetentionClocks
 ) -> PruningPlan:
-    """What no retained moment needs. It never has a backup that pruning by count would keep."""
+    """The files that no retained moment needs. The latest --backup-keep bases always stay, whatever their age."""
+    # Only the servers' own backups have numbers. One is good if it was read with a quorum, from a copy not in doubt.
     good = [backup for backup in backups if backup.number and backup.is_good]
     anchor = _anchor(good, policy, clocks)
-    retained = good[anchor or 0 :]
+    retained = good[anchor or 0 :]  # These are the bases from the anchor on, or all if there is no anchor yet.
     # The segments below `floor` are not needed.
     floor = 0 if anchor is None else min(backup.log_from for backup in retained)
 
-    # A replaced owner may have uploaded the anchor late, so a takeover keeps the base that it has really restored.
+    # A paused server of an old cluster may have uploaded the anchor after a new cluster had restored an earlier base.
+    # The log then goes on from that earlier base, so each takeover keeps the base that it names, and the log after it.
+    # A takeover is a small segment, so the large ones need not be read.
     onwards = log.between(floor, log.last + 1)
     to_read = log.unread_singles(part for part in onwards if part.entry.size < SMALL_BYTES)
     restored = {log.contents[part.name].restored for part in onwards if part.name in log.contents}
     kept = {*retained[:1], *(backup for backup in good if backup.name in restored)}
     floor = 0 if "" in restored else min([floor, *(backup.log_from for backup in kept)])
 
-    # A retained base goes only if --backup-keep does not need it, and the base before it can stand in for it.
+    # A retained base goes only if --backup-keep does not need it, and the base before it can stand in for it. That is
+    # certain only once the single segments between the two have been read.
     beyond_count = set(surplus(backups, policy.keep, cluster_id))
     for before, base in pairwise(retained):
         if base not in beyond_count or not _follows(before, base, log, policy, clocks):
@@ -163,7 +177,8 @@ def prune(
         else:
             to_read += log.unread_singles(log.between(before.log_from, base.log_from))
 
-    # A part goes if it is below the floor, or if a merged part holds it and has been read back whole.
+    # A part goes if it is below the floor, or if a merged part holds it and has been read back whole. The log's last
+    # part always stays, because it shows where the log ends.
     parts = []
     for part, holder in with_holders(log):
         if part.last < min(floor, log.last):
@@ -178,7 +193,10 @@ def prune(
 
 
 def _anchor(good: Sequence[Backup], policy: RetentionPolicy, clocks: RetentionClocks) -> int | None:
-    """The index of the anchor; None while no base is old enough."""
+    """The index of the anchor in `good`, or None while no base is old enough.
+
+    Without --backup-retain, the anchor is the oldest of the bases that --backup-keep keeps.
+    """
     if not policy.retain_s:
         return len(good) - policy.keep if len(good) >= policy.keep else None
     anchor = None
@@ -186,26 +204,31 @@ def _anchor(good: Sequence[Backup], policy: RetentionPolicy, clocks: RetentionCl
         age_s = clocks.age_s(base)
         if age_s > policy.retain_s:
             anchor = index
-        elif age_s > -DAY_S:  # A date in the far future must not hold pruning up until then.
-            break  # All later bases are younger, whatever their dates say.
+        # The search ends at the first base that is too young, because all later bases are younger, whatever their
+        # dates say. But a base that is dated a day or more ahead is skipped, or pruning would stop until that date.
+        elif age_s > -DAY_S:
+            break
     return anchor
 
 
 def _follows(before: Backup, base: Backup, log: Log, policy: RetentionPolicy, clocks: RetentionClocks) -> bool:
-    """Whether the base before can stand in for this one, as far as the log was read."""
+    """Whether `base` may be deleted in favour of the base `before` it, as far as the log was read."""
     if before.made_at // DAY_S != base.made_at // DAY_S:  # The first base of each day stays.
         return False
     if not base.log_from:
-        # There is no log. A crash loop must not push out the backups that the schedule alone would have left.
+        # There is no log, so every deleted base is a lost moment. Servers in a crash loop make many bases, which must
+        # not push out those that the schedule alone would have left. So the first base of each --backup-every stays,
+        # for as long as --backup-keep would keep it on schedule.
         is_recent = clocks.age_s(base) < policy.keep * policy.every_s
         return not (is_recent and before.made_at // policy.every_s != base.made_at // policy.every_s)
+    # Otherwise the log has to lead from one base to the other, within one cluster and without a gap.
     first, end = before.log_from, base.log_from
     is_joined = before.cluster == base.cluster and 0 < first <= end and not log.hole(first, end)
     return is_joined and all(map(log.may_be_plain, log.between(first, end)))
 
 
 def with_holders(log: Log) -> Iterator[tuple[Part, Part]]:
-    """Each part with the one that a restore reads in its place, which may be itself."""
+    """Each part with its *holder*, which a restore reads in its place: a wider merged part, or the part itself."""
     holder = None
     for part in sorted(log.parts, key=lambda part: (part.first, -part.last)):
         if holder is None or part.last > holder.last:

@@ -1,12 +1,20 @@
-"""The log at a target: its segments, and the names and bytes of the objects that hold them.
+"""The format of the log of changes at a backup target. This log is not Raft's.
+
+About once a second, the leader uploads a numbered *segment*. It has *frames*, each of which leads the store from one
+revision to a later one. A restore begins with a *base*, or whole backup, and applies the frames after it. Small
+segments are later merged, so an object of the log, called a *part*, has one of two names:
 
     log/NUMBER              one segment. The name is the number alone, so only one writer can create it.
-    log/LAST.from-FIRST     merged segments. It sorts by the last, so a listing after a number misses no later one.
+    log/LAST.from-FIRST     merged segments. Names sort by LAST, so a listing after a number has all later segments.
+
+Both have the same content:
 
     QUORATE LOG 1\n                         the format and its version
-    blocks, each: length, CRC-32, payload   as in a backup; each payload is one `Segment`
+    blocks, each: length, CRC-32, payload   both numbers are big-endian, 4 bytes; the payload is one `Segment`
 
-Numbers begin at 1. Each segment has its own, so one that is missing, repeated or moved does not match the name.
+Numbers begin at 1. Each segment contains its own number, so a reader notices if one is missing, repeated or moved.
+Each CRC covers only its own block, so `merge` can join blocks without changing them. `cover` and `route` choose the
+parts to read, since a merged part and the parts within it exist side by side for a while.
 """
 
 from __future__ import annotations
@@ -38,7 +46,10 @@ class LogError(BackupError):
 
 
 class Uncommitted(msgspec.Struct, array_like=True, frozen=True):
-    """Revisions that come from a survivor's log, and that its cluster may never have committed.
+    """Revisions that a cluster may never have committed.
+
+    They come from the Raft log of a *survivor*, a server that has outlived its cluster's majority, and has shipped its
+    last entries for --auto-recover.
 
     after, revision: the last revision that is known to be committed, and the last of those that follow it.
     term: that of the last write in the survivor's log. A term has only one leader, so a server whose last write has
@@ -54,17 +65,19 @@ class Frame(msgspec.Struct, array_like=True, frozen=True, omit_defaults=True):
     """A step of the store from the revision `after` to `revision`. A restore takes all of it or nothing.
 
     at: in seconds since 1970, and no earlier than any of its changes.
-    changes: the last record of each key that changed, as the store has it, or None if the key was removed. So a frame
-        fits on the state of any revision in its range, and frames may overlap.
-    ttls_ms: by id, of the leases that these records name.
-    sweeps: the large deletes that are in progress at `revision`.
-    time_ms: the time of Raft's log, by which claims end.
-    kind: a "break" is a gap: the changes are unknown, so only a base at or after `revision` leads on. A "takeover"
-        says that founders restored revision `after` of the cluster `parent`, beginning with the backup `base`, and so
-        got to `revision`. Without a parent they began with an empty store.
+    changes: the last record of each key that changed, or None if the key was removed. A *record* is the value together
+        with its revisions, lease and deadline, and replaces the key's earlier record. So a frame fits on the state of
+        any revision in its range, and frames may overlap.
+    ttls_ms: the TTLs of the leases that these records name, by the lease's id.
+    sweeps: the large deletes that have begun at `revision`, but have not removed all their keys yet.
+    time_ms: the time of Raft's log. The deadlines of claims on the items of queues are measured by that clock.
+    kind: "changes" is the usual kind. A "break" is a gap whose changes are unknown, so only a base at or after
+        `revision` leads on. A "takeover" is the first frame of a new cluster. Its founders have restored revision
+        `after` of the cluster `parent`, beginning with the backup `base`, and so got to `revision`. Without a parent,
+        they began with an empty store.
     is_undated: the times of its changes were lost, so they may be much older than `at`.
     since: the changes of an undated frame are no older than this; 0 if that is not known.
-    uncommitted: set if some of its revisions may never have been committed (actors/backups/uncommitted.py).
+    uncommitted: set if some of its revisions may never have been committed.
         Releases before 0.8.0 ignore this field, and restore the changes.
     """
 
@@ -84,18 +97,19 @@ class Frame(msgspec.Struct, array_like=True, frozen=True, omit_defaults=True):
 
 
 class Segment(msgspec.Struct, array_like=True, frozen=True):
-    """What one put adds to the log. One without frames only takes its number from other writers."""
+    """What one upload adds to the log. A segment without frames only keeps other writers from using its number."""
 
     number: int
     cluster_id: str
     term: int
-    """The Raft term of the leader that wrote it. actors/backups/uncommitted.py uses a higher number."""
+    """The Raft term of the leader that wrote it. No leader continues a log that ends in a higher term than its own. So
+    a survivor that ships uncommitted changes uses a term that its old cluster never reaches."""
     frames: list[Frame]
     awaits_base: int = 0
-    """Tells the next leader that a gap is still open, until there is a base whose log goes on with this segment or a
-    later one. It is 0 if no gap is open."""
+    """Tells the next leader that a gap still needs a base, namely one whose log goes on with segment `awaits_base` or
+    a later one. It is 0 if no gap is open."""
     index: int = 0
-    """An entry of this term in Raft's log, up to which all changes are shipped. 0 if that is not known."""
+    """The index of an entry of `term` in Raft's log, up to which all changes are shipped. 0 if that is not known."""
 
     def encode(self) -> bytes:
         """The content of its object."""
@@ -134,7 +148,8 @@ def parts_in(entries: Iterable[Entry]) -> list[Part]:
 def cover(parts: Iterable[Part], first: int = 1) -> list[Part]:
     """The parts to read for all segments from a number on, in order. There may be gaps between them.
 
-    A merged part wins over those within it: a paused writer may have created a number again that merging had freed.
+    A merged part wins over the parts within it. Their files are deleted after the merge, and a writer that was paused
+    may then have created one of those names again, with other content.
     """
     chosen = []
     for part in sorted(parts, key=lambda part: (part.first, -part.last)):
@@ -145,7 +160,10 @@ def cover(parts: Iterable[Part], first: int = 1) -> list[Part]:
 
 
 def route(parts: Iterable[Part], first: int, last: int) -> tuple[list[Part], LogError | None]:
-    """The parts that a restore reads for these segments, up to the first that is missing, and the error for that."""
+    """The parts to read for the segments from `first` to `last`, and None.
+
+    If a segment is missing, the parts end before it, and the second result is the error that the caller may raise.
+    """
     chosen: list[Part] = []
     for part in cover(parts, first):
         if first > last:
@@ -177,7 +195,7 @@ def merge(objects: Sequence[tuple[str, bytes]]) -> tuple[str, bytes]:
 
 
 def missing(first: int, last: int) -> LogError:
-    """The error for a gap."""
+    """The error for segments that no part has."""
     return LogError(f"{FOLDER}/{part_name(first)} {f'to {part_name(last)} are' if last > first else 'is'} missing")
 
 
@@ -189,7 +207,7 @@ def _numbers(name: str) -> range:
 
 def _blocks(name: str, data: bytes) -> Iterator[tuple[Segment, memoryview]]:
     """Each segment of an object, with its block as it is stored. Raises LogError."""
-    if data == FORGED:
+    if data == FORGED:  # An encrypted target returns these bytes for an object that fails authentication.
         raise LogError(f"{FOLDER}/{name} is damaged ({WHY_FORGED})")
     if re.match(rb"QUORATE LOG \d+\n", data) and not data.startswith(MAGIC):
         raise LogError(f"{FOLDER}/{name} has the format of a later release")
@@ -212,6 +230,7 @@ def _blocks(name: str, data: bytes) -> Iterator[tuple[Segment, memoryview]]:
 def _block_at(data: bytes, start: int) -> tuple[Segment, int]:
     """A segment, and where its block ends. Raises ValueError."""
     body = start + _PREFIX.size
+    # If even the prefix is cut off, the length counts as 0, and the next test still fails.
     length, crc = _PREFIX.unpack_from(data, start) if body <= len(data) else (0, 0)
     if body + length > len(data):
         raise ValueError("it was cut off")

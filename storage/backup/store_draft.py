@@ -1,20 +1,26 @@
-"""The store as it will be after a restore, built part by part beside the one that clients use.
+"""The store as it will be after a restore, built part by part beside the store that clients go on using.
 
-The draft follows from the parts and from the present store alone, however the work was divided. So a snapshot has
-only the parts, which the draft gives back, and a server builds it again from them. Rules for each key:
+The backup arrives in *parts*, which hold its keys in order. Each key has a *record*, which is its value with its
+revisions, lease and deadline. The draft follows from the parts and from the present store alone, however a server has
+divided the work. So a snapshot needs only the parts, which the draft gives back, and a server builds it again from
+them. The rules for each key are:
 
-1. A key of the backup without a lease overwrites the store's.
-2. A key of the backup with a lease overwrites no key that stays: a running program may hold that one.
-3. Other keys of the store stay. In the mode "replace" only those with a lease do.
+1. A key of the backup without a lease overwrites the store's key. In the mode "add", that refuses the whole restore.
+2. A key of the backup with a lease is restored only if no key of that name stays by rule 3, because a running program
+   may hold the store's key as a lock.
+3. Other keys of the store stay. In the mode "replace", only those with a lease do.
 4. A key of the backup has the backup's deadline, or none. If that has passed, no read shows the key.
-5. Once `keep_counters` was called, a counter of `Table.add` stays if it is higher than the backup's, or missing there.
-
-After the `BuildUpload` steps, the indexes are ready at the commit, except any that a client has defined since the first
-step. Without these steps they all begin anew.
+5. Once `keep_counters` was called, the store's counter of `Table.add` stays if it is higher than the backup's, or
+   missing there. Otherwise the table would give out the same keys again.
 
 The draft has three maps. `_backup` has the parts so far, `_seen` is a copy of the store as of the last `catch_up`, and
-`_records` is the result. To *settle* a key is to work out its record in the result from the other two, by the rules
-above. A key is settled again whenever a client changes it.
+`_records` is the result. Copies of a map share their pages, so they are cheap. To *settle* a key is to work out its
+record in the result from the other two maps, by the rules above. A key is settled again after a client has changed it.
+
+The caller first calls `add` for each part. For the steps called `BuildUpload`, it then calls `survey` and
+`build_indexes`, and at the commit `install`. An index is defined by a key, its *definition*. After those steps, the
+indexes are ready at the commit, except any that a client has defined since the first step. Without the steps, they are
+all built after the commit.
 """
 
 from __future__ import annotations
@@ -79,7 +85,7 @@ def encode_part(part: Records, level: int) -> bytes:
 
 
 def _decode_part(data: bytes, level: int) -> Records:
-    """Raises ValueError and ZstdError."""
+    """Decode a part, which may be compressed from BUILD_LEVEL on. Raises ValueError and ZstdError."""
     if level >= BUILD_LEVEL and data.startswith(FRAME_HEADER) and 0 < frame_content_size(data) <= _UNPACKED_BYTES_MAX:
         data = decompress(data)
     return _decode_records(data)
@@ -99,7 +105,8 @@ class StoreDraft:
         """The number of keys in each part, and its TTLs."""
         self.part_bytes = 0
         self._indexes = Indexes(BUILD_LEVEL)
-        """They take the level of the first `BuildUpload`, which is replicated. The cluster's may rise meanwhile."""
+        """The indexes of the result. `survey` sets their level by the rules under which the first `BuildUpload` ran.
+        That is the same on every server, even if the cluster's level rises during the restore."""
         self._redefined: set[bytes] = set()
         """The definitions of indexes that may have changed since the first `BuildUpload`."""
         self._last_key = b""
@@ -108,7 +115,8 @@ class StoreDraft:
         self.size = 0 if self._replaces else store.size
         """The bytes of the result's keys and records."""
         self._unvisited = iter([*store.leases.of_key] if self._replaces else ())
-        """Leased keys of the store that are yet to be copied."""
+        """The leased keys of the store that are yet to be copied. Only the mode "replace" needs that, because its
+        result begins empty."""
         self._unsearched: Iterator[tuple[bytes, bytes]] | None = None
         """The pairs of the store among which counters are yet to be found. None while rule 5 does not apply."""
         self._ttls_ms: dict[int, int] = {}
@@ -119,9 +127,9 @@ class StoreDraft:
         self._attached: defaultdict[int, dict[bytes, None]] = defaultdict(dict)
         """The backup's leased keys that are restored, by lease."""
         self._detached: set[bytes] = set()
-        """Leased keys of the store that are overwritten."""
+        """The store's leased keys that the backup overwrites, and that the commit has to take from their leases."""
         self._shared = self._overwritten = 0
-        """How many keys are in both, and how many of these have no lease in the backup."""
+        """How many keys are in both the store and the backup, and how many of these have no lease in the backup."""
 
     @property
     def part_count(self) -> int:
@@ -136,11 +144,13 @@ class StoreDraft:
     def memory(self) -> int:
         """About how much memory the store's data will take after the restore, as far as it has arrived."""
         leases = LEASE_BYTES * len(self._ttls_ms) + self._leased_key_bytes
+        # The memory budget counts leases and long names only from PIECES_LEVEL on.
         unpacked = leases + self._indexes.long_name_bytes() if self._store.level >= PIECES_LEVEL else 0
         return self._records.memory() + self._indexes.memory() + unpacked
 
     def parts(self, level: int) -> Iterator[bytes]:
-        """The parts as of now, each made when it is taken."""
+        """The parts as of now, for a snapshot. Each is encoded only when it is taken."""
+        # All parts share one iterator over the backup's pairs, from which each takes as many as it had.
         pairs = self._backup.freeze()
         contents = ((dict(islice(pairs, count)), ttls_ms) for count, ttls_ms in [*self._parts])
         return (encode_part(Records([*some], [*some.values()], ttls_ms), level) for some, ttls_ms in contents)
@@ -165,7 +175,9 @@ class StoreDraft:
         self._leased_key_bytes += LEASED_KEY_BYTES * len(leased) + sum(map(len, leased))
         if self._backup is not self._records:
             self._backup.update(keys, part.records)
-        # The whole part is written to the result as rule 1 says. Only the keys that may be exceptions are settled.
+        # The whole part is written to the result as rule 1 says, which is quick. Only the keys that may be exceptions
+        # are settled one by one. Those are the backup's leased keys, and some keys that the store has too: its leased
+        # keys, those of a backup without revisions, which all have `first_revision`, and the counters.
         self.size += self._records.update(keys, part.records)
         for key in leased:
             self._settle(key)
@@ -179,10 +191,10 @@ class StoreDraft:
         return ""
 
     def keep_counters(self, most: int | None = None) -> None:
-        """Apply rule 5, and search so many more keys of the store for counters.
+        """Turn rule 5 on, and search `most` more keys of the store for counters, or all that are left.
 
-        This should follow the backup's last key. A kept counter makes the result differ from the backup, and each
-        part after that would take its memory twice.
+        Call this only after the backup's last key. A kept counter makes the result differ from the backup, so they
+        need a map each, and each part after that would take its memory twice.
         """
         self.catch_up()
         if self._unsearched is None:
@@ -205,24 +217,28 @@ class StoreDraft:
             self._settle(key)
 
     def survey(self, start: bytes, most: int, level: int) -> tuple[int, bytes | None]:
-        """Begin the next indexes from a key on, after the last part.
+        """Begin the indexes of up to `most` definitions from the key `start` on. Call this after the last part.
 
-        Returns how often `build_indexes` is needed for them, and the key with which to continue; None at the end.
+        Returns how often `build_indexes` is needed for them, and the key with which to continue, or None at the end.
         Both are replicated, so they follow from the records and not from the work that this server has done.
         """
         self._settle_all()
         self._indexes.level = level
+        # One key more is fetched, to see whether any follow. `min` is needed because `most` may be `maxsize` itself.
         keys = self._records.keys_with(RAW_INDEX_FOLDER, start, min(most + 1, maxsize))
         following = keys.pop() if len(keys) > most else None
         self._indexes.begin_all(self._records, keys)
         rows, work = work_ahead(self._records, keys, level)
         if following is not None:
             return steps_for(work), following
+        # The last survey adds steps for the result's bytes, because large rows take longer to read. But if it is also
+        # the first survey, and no index has a row, there is nothing to build.
         return steps_for(work, self.size) if rows or start else 0, None
 
     def build_all_indexes(self, building: Building) -> None:
-        """Do the work of all `BuildUpload` steps, as a server that has loaded a snapshot amid them."""
+        """Build all indexes at once, after this server has loaded a snapshot from amid the `BuildUpload` steps."""
         self._settle_all()
+        # `sent` is 0 exactly if the steps began below SURVEY_LEVEL.
         self._indexes.level = SURVEY_LEVEL if building.sent else BUILD_LEVEL
         keys = self._records.keys_with(RAW_INDEX_FOLDER)
         self._redefined.update(key for key in keys if not self._was_defined(key, building.revision))
@@ -232,7 +248,7 @@ class StoreDraft:
                 self.build_indexes()
 
     def build_indexes(self) -> None:
-        """Take one step."""
+        """Do the work of one `BuildUpload` on the indexes that have begun."""
         self._indexes.step_ahead(self._records)
 
     def install(self, building: Building | None = None) -> str | int:
@@ -241,13 +257,17 @@ class StoreDraft:
         store, leases = self._store, sorted(lease for lease, keys in self._attached.items() if keys)
         if why := self._refusal(leases):
             return why
+        # The deleted keys are those that are in the store or in the backup, but not in the result.
         deleted = len(store.records) + len(self._backup) - self._shared - len(self._records)
-        # The shipper of backups has to learn that no history will describe the coming change.
+        # The shipper uploads changes from the history to the backup target. It has to learn that no history will
+        # describe the coming change.
         store.history.end()
         store.leases.detach_all(self._detached)
         # A restored lease lasts for one TTL, and cannot be renewed.
         for lease in leases:
             store.leases.add_retired(lease, self._ttls_ms[lease], store.time_ms, sorted(self._attached[lease]))
+        # If all `BuildUpload` steps were applied, the draft's indexes are finished and used. `is_due` tells which
+        # definitions those steps have covered. Otherwise all indexes begin anew, and are built after the commit.
         if building and building.is_complete:
             is_due = partial(self._was_defined, revision=building.revision)
             self._indexes.finish_ahead(self._records, self._redefined, is_due)
@@ -255,7 +275,7 @@ class StoreDraft:
         else:
             indexes = Indexes.found_in(self._records, store.indexes.level)
         store.records, store.indexes, store.loaded_bytes = self._records, indexes, self.size
-        store.resume_claims()
+        store.resume_claims()  # A backup has the time left of each claim on a job, which becomes a deadline again.
         store.history = History(retention=store.history.retention)
         store.revision = self._plan.last_revision
         # The revisions jump past all that clients have seen, and reads and watches of the past are refused as
@@ -272,6 +292,7 @@ class StoreDraft:
         store, plan = self._store, self._plan
         if plan.mode == "add" and self._overwritten:
             return frozen_texts.RESTORED_KEY_EXISTS
+        # `sweeps` are the large deletes in progress, and `replacing` the single instances that are being replaced.
         if store.sweeps or restores_of(store).replacing:
             return frozen_texts.DELETE_IN_PROGRESS
         if 0 < plan.quota < self.size:
@@ -284,7 +305,7 @@ class StoreDraft:
         return ""
 
     def _check(self, part: Records, level: int) -> dict[bytes, int]:
-        """The lease of each key that has one. Raises ValueError for what no store may hold."""
+        """Check a part, and return the lease id of each leased key. Raises ValueError for what no store may hold."""
         if not (all(map(lt, [self._last_key, *part.keys], part.keys)) and are_whole(part.records)):
             raise ValueError("the keys are out of order, or a record is cut off")
         if level < DEADLINES_LEVEL and deadlines_in(part.records):
@@ -297,17 +318,19 @@ class StoreDraft:
         return leased
 
     def _count(self, key: bytes, step: int) -> None:
-        """Note that a key of the backup is now also in the store (1), or no longer is (-1)."""
+        """Note that a key of the backup is now also in the store (1), or no longer is (-1). 0 changes nothing."""
         self._shared += step
         self._overwritten += 0 if key in self._lease_ids else step
 
     def _settle_all(self) -> None:
+        """Bring the result up to date with the clients' writes, and copy the leased keys that are left."""
         self.catch_up()
         for key in self._unvisited:
             self._settle(key)
 
     def _settle(self, key: bytes) -> None:
-        """Apply the rules to one key."""
+        """Work out one key's record in the result, by the rules at the top of this module."""
+        # `now` is the store's record, `wanted` is the backup's, and `is_held` says that the store's key has a lease.
         now, wanted, is_held = self._seen.get(key), self._backup.get(key), key in self._store.leases.of_key
         record = now if is_held or not self._replaces else None  # rule 3
         self._detached.discard(key)
@@ -325,8 +348,8 @@ class StoreDraft:
             if is_held:
                 self._detached.add(key)
             if now and revision_of(wanted) == self._plan.first_revision:
-                # The backup has no revisions, so this counts as a put on the store's key. In the mode "replace", a
-                # key that is equal already keeps its record.
+                # The backup is of an early release and has no revisions, so this counts as a put on the store's key,
+                # which raises its version. In the mode "replace", a key that is equal already keeps its record.
                 is_spared = self._replaces and not is_held and value_of(now) == value_of(wanted)
                 is_spared = is_spared and deadline_of(now) == deadline_of(wanted)
                 record = now if is_spared else next_record(now, revision_of(wanted), value_of(wanted), wide=True)

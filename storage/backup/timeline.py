@@ -1,10 +1,13 @@
-"""All that a target knows of a span of time: the state at its start, and each step from there.
+"""Goes through all that a target knows of a span of time: the state at its start, and each change from there on.
 
-A restore begins with the last base and skips what came before. A timeline follows the log as far as it leads, and
-crosses a gap to the first state that is known after it.
+A target holds *bases*, which are whole backups, and a log of numbered *segments*. These have *frames*, each of which
+leads from one revision to a later one. A restore needs only the final state, so it begins with the last base and skips
+what came before. A timeline shows every frame instead, for example to find the rows that were deleted.
 
-`Timeline.run` first gives its `Observer` the state at the start, and then each frame. Where the log does not lead on,
-it loads the next base, or the state that a takeover has restored, and notes a `Gap` for the time between.
+`Timeline.run` first gives its `Observer` the state at the start, and then each frame. A `Walk` decides which frames
+lead on from the present state, and its `moment` is the time of that state. Where the log does not lead on, the timeline
+notes a `Gap`, and goes on from the first state that is known after it. That is either the next base, or the state that
+the founders of a new cluster have restored, which their *takeover* frame names.
 """
 
 from __future__ import annotations
@@ -40,7 +43,7 @@ class Observer(Protocol):
         """Take the first state, or the one after a gap."""
 
     def apply(self, frame: Frame, repeated: list[Span]) -> None:
-        """Take the next frame. repeated: where it may remove keys that an earlier step has removed."""
+        """Take the next frame. repeated: the ranges of keys in which it may repeat removals of an earlier frame."""
 
 
 class Gap(NamedTuple):
@@ -52,7 +55,11 @@ class Gap(NamedTuple):
 
 
 class Timeline:
-    """One pass over a target. reaches: the last segment that the ownership lease names."""
+    """One pass over a target, up to the time `until` or to the log's end.
+
+    scratch: opens an empty temporary file.
+    reaches: the last segment that the ownership lease names, which shows whether the end of the log is missing.
+    """
 
     def __init__(self, target: Target, scratch: Scratch, observer: Observer, until: float | None, reaches: int) -> None:
         self._target, self._scratch, self._observer, self._reaches = target, scratch, observer, reaches
@@ -77,9 +84,10 @@ class Timeline:
         while await self._cross_gap():
             await self._follow()
         walk = self._walk
+        # Damage is an error only if no base leads past it, and the walk has not reached the wanted time.
         if self._damage and self._until > walk.moment + SAME_MOMENT_S:
             raise BrokenLogError(f"at {self._target}, {self._damage}", self._number, walk.moment)
-        if walk.broken_at is not None:
+        if walk.broken_at is not None:  # The log has later frames, but they do not lead on from the last state.
             self.gaps.append(Gap(walk.moment, None, "the log has a gap"))
         return Head(walk.revision, walk.cluster_id, walk.moment, __version__)
 
@@ -93,17 +101,20 @@ class Timeline:
             raise (TooEarlyError(str(error), error.moment) if error.moment else self._too_early()) from None
         self._last = found.last_number
         await self._log.list(tail_number(self._backups))
-        # A backup that was made by hand has no place in the log.
+        # The servers number their backups. One that was made by hand has no number and no place in the log, so it is
+        # used only if there are no others.
         bases = bases_until([backup for backup in self._backups if backup.number] or self._backups, self._until)
         self._bases = bases[bases.index(found.base) + 1 :] if found.base in bases else bases
 
     def _too_early(self) -> TooEarlyError:
-        # A name has only the whole seconds of its time.
+        """The error for a start before the first base. It names a time that is late enough."""
+        # A base's name has only whole seconds, so the base may be up to a second later than its name says.
         first_at = min((backup.made_at + 1 for backup in self._backups if backup.is_good), default=0)
         why = "does not reach back so far" if first_at else "has no backup"
         return TooEarlyError(f"{self._target} {why}", first_at)
 
     async def _resume(self, found: ReplayedBackup) -> None:
+        """Show the observer a restored state, and go on with the walk that has led to it."""
         await self._observer.load(found.read())
         self._walk, self._number = found.walk, found.next_number
         self._walk.extend(self._until)
@@ -118,10 +129,11 @@ class Timeline:
                         break
         except LogError as error:
             self._damage = str(error)
-        if not self._walk.cluster_id:
+        if not self._walk.cluster_id:  # The walk began without a base, and no frame has led on from the empty store.
             raise self._too_early()
 
     async def _segments(self) -> AsyncGenerator[Segment]:
+        """Yield the segments from `_number` on. One counts as read only when the caller asks for the next."""
         async with aclosing(self._log.read(self._number, self._last)) as parts:
             async for part, data in parts:
                 for segment in segments_in(part.name, data):
@@ -130,7 +142,7 @@ class Timeline:
                         self._number += 1
 
     def _step(self, segment: Segment, frame: Frame) -> bool:
-        """Look at a frame; returns False if it is too late."""
+        """Apply a frame if it leads on from the walk's state. Returns False if it is later than the wanted time."""
         walk = self._walk
         # A frame that overlaps the state may repeat any removal. Otherwise it repeats only those of the large deletes
         # in progress, which an earlier step may have reported.
@@ -139,12 +151,15 @@ class Timeline:
         if is_taken := walk.takes(segment.cluster_id, frame):
             self._observer.apply(frame, repeated)
             self._taken = segment.number
-        # A frame without the times of its changes counts as a gap, also if only a part of it may be early enough.
+        # An undated frame has lost the times of its changes, so all the time from `start` to its date counts as a gap.
+        # That also holds for a frame that is dated too late, if some of its changes may be early enough.
         is_in_span = is_taken or (walk.next_at is not None and walk.is_next_undated)
         if frame.is_undated and frame.at > start and walk.broken_at is None and is_in_span:
             self._add_gap(start, frame.at, "they were shipped late, without their timestamps")
         if walk.next_at is not None:
             return False
+        # `other_base` is set while the walk is stuck behind a takeover that has restored another state. The first such
+        # takeover is remembered for `_cross_gap`, unless the timeline has crossed to it already.
         if walk.other_base is None:
             self._takeover = None
         elif frame.kind == "takeover" and segment.number > self._taken:
@@ -179,7 +194,7 @@ class Timeline:
 
     async def _cross_to_base(self, base: Backup) -> bool:
         """Go on from a base. Returns False if it is too late, or if the walk has already passed it."""
-        if 0 < base.log_from <= self._taken:
+        if 0 < base.log_from <= self._taken:  # The walk has taken a frame from the segments after this base.
             return False
         with self._scratch() as file:
             async with self._target.transfer_of(base.entry.size):
@@ -205,7 +220,7 @@ class Timeline:
         return is_cut_off and head.made_at >= walk.moment
 
     def _note_gap(self, head: Head) -> None:
-        """Note the time from the walk's state to this one as a gap, unless they are the same state."""
+        """Note a gap from the walk's state to this one, unless they are the same state and the log is unbroken."""
         walk = self._walk
         if (head.cluster_id, head.revision) == (walk.cluster_id, walk.revision) and not self._is_past_gap(head):
             return
@@ -218,4 +233,5 @@ class Timeline:
         self.gaps.append(Gap(self.gaps.pop().start if is_joined else start, end, why))
 
     def _is_past_gap(self, head: Head) -> bool:
+        """Whether the log breaks off after the walk's state, and the state with this head is from after that break."""
         return self._walk.broken_at is not None and head.made_at >= self._walk.broken_at

@@ -1,8 +1,10 @@
 """Checks the data directory of a stopped server, and finds everything that is wrong with it.
 
-Unlike a starting server (data_dir.py), the check continues after the first error. It opens the files as a server does,
-so an intact write-ahead log that a crash has left is merged into its database. A database with a damaged log stays
-unchanged.
+The check covers the file of the cluster keys, every record of raft.db and serf.db, and whether these two databases
+belong to the same server and cluster. Unlike a starting server, it continues after the first error.
+
+The check can change the files, because it opens them as a server does. If a crash has left an intact write-ahead log,
+that log is merged into its database. A database whose write-ahead log is damaged stays unchanged.
 """
 
 from __future__ import annotations
@@ -44,8 +46,8 @@ class DataCheck(Struct, frozen=True):
 def check_data_dir(path: Path) -> DataCheck:
     """Check every record in a data directory, and that its files belong together.
 
-    Raises DataDirError when it is in use or no data directory, StorageError when a file cannot be opened for a reason
-    other than damage (another release's, no permission, a full disk).
+    Raises DataDirError if the directory is in use or is not a data directory. Raises StorageError if a file cannot be
+    opened for a reason other than damage, such as a later release's format, a missing permission or a full disk.
     """
     present = [name for name in (RAFT_DB, SERF_DB) if (path / name).exists()]
     if not present:
@@ -72,7 +74,10 @@ def check_files(path: Path) -> DataCheck:
 def _checked(
     path: Path, kind: Callable[[Path], Db], check: Callable[[DataCheck, Db], None], result: DataCheck, opened: ExitStack
 ) -> Db | None:
-    """Open and check one database, and note its damage in `result`. Returns None if it cannot be opened."""
+    """Open and check one database, and note its damage in `result`. Returns None if it cannot be opened.
+
+    The database stays open until `opened` ends, so that the caller can compare it with the other one.
+    """
     db = None
     try:
         if not path.exists():
@@ -90,17 +95,18 @@ def _check_raft(result: DataCheck, raft: RaftDb) -> None:
     result.findings.extend(FileProblem(RAFT_DB, error) for error in errors)
     result.server.update(id=raft.server_id, cluster_id=raft.cluster_id)
     if errors:
-        return
+        return  # `load` may raise for the same damage, which would then be reported twice.
     loaded = raft.load()
     result.server.update(
         term=loaded.hard_state.term,
         log_entries=len(loaded.entries),
-        last_index=loaded.anchor_index + len(loaded.entries),
+        last_index=loaded.anchor_index + len(loaded.entries),  # The anchor is the index before the first kept entry.
         snapshot_index=loaded.snapshot.index if loaded.snapshot else 0,
         snapshot_bytes=loaded.snapshot.size if loaded.snapshot else 0,
     )
 
 
 def _check_serf(result: DataCheck, serf: SerfDb) -> None:
+    """Read all of serf.db, which raises CorruptFile at the first damaged row."""
     state = serf.load()
     result.server.update(name=state.name, members=len(state.members))

@@ -1,6 +1,8 @@
 """Locks a server's data directory for one process, and checks that its two databases belong together.
 
-raft.db is created before serf.db, and each file gets its name only when it is complete. Both contain the server's id.
+raft.db has Raft's vote, log and snapshot, and serf.db has the server's identity and the members that it knew. Both
+contain the server's id. raft.db is created first, and each file gets its name only when it is complete. So a start can
+tell an interrupted creation from a lost file:
 
 - If neither file exists, the server is new.
 - If only an empty raft.db exists, the creation was interrupted. It is finished with the same id.
@@ -12,7 +14,7 @@ raft.db is created before serf.db, and each file gets its name only when it is c
   server. It repeats that replacement.
 
 An open `DataDir` also owns both databases and the thread that commits to them, so they outlast a restart of the
-persistence actor.
+persistence actor. `locked` only holds the lock, for commands that work on the files of a stopped server.
 """
 
 from __future__ import annotations
@@ -50,10 +52,10 @@ _log = logger("quorate.storage")
 
 
 class DirLock:
-    """A lock that this process has on a directory: flock's, on a file with the process id of its owner.
+    """This process's lock on a directory. It is a `flock` on the file `lock`, which also holds the owner's process id.
 
-    Such a lock lasts until the last copy of its descriptor is closed, and a forked child has a copy. So a child closes
-    its copy, and the parent unlocks for all copies.
+    Such a lock lasts until the last copy of its descriptor is closed, and a forked child has a copy. So a child gives
+    up its copy right after the fork, and the parent unlocks explicitly, which ends the lock for all copies.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -61,10 +63,11 @@ class DirLock:
         self._folder = folder
         self._descriptor = _lock(folder)
         self._is_parents = False
-        tell_forks(self)
+        """Whether this process is a forked child, which must not unlock what belongs to its parent."""
+        tell_forks(self)  # This has `forked` called in each child process.
 
     def retake(self) -> None:
-        """Take the lock again when its file was removed or replaced: another server could be started here."""
+        """Take the lock again if its file was removed or replaced, because a second server could lock a new file."""
         path = self._folder / LOCK_FILE
         with suppress(OSError):
             if os.path.samestat(os.fstat(self._descriptor), path.stat()):
@@ -72,7 +75,8 @@ class DirLock:
         try:
             descriptor = _lock(self._folder)
         except (OSError, DataDirError) as error:
-            # Another process has the lock now. It cannot open the databases, and will give the lock back.
+            # Another process may have the lock now. It cannot open the databases while we have them open, so it will
+            # give the lock back, and a later call will get it.
             _log.warning("%s was removed or replaced, and cannot be locked again yet: %s", path, error)
             return
         os.close(self._descriptor)
@@ -95,6 +99,7 @@ class DirLock:
 
 
 def _lock(folder: Path) -> int:
+    """Lock the folder's lock file, write our process id into it, and return its descriptor. Raises InUseError."""
     descriptor = os.open(folder / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     if not _has_locked(descriptor):
         holder = _holder_and_advice(descriptor)
@@ -107,6 +112,7 @@ def _lock(folder: Path) -> int:
 
 
 def _has_locked(descriptor: int) -> bool:
+    """Try to take the lock without waiting, and return whether that has worked."""
     try:
         lock_file(descriptor)
     except BlockingIOError:
@@ -115,12 +121,15 @@ def _has_locked(descriptor: int) -> bool:
 
 
 def _holder_and_advice(lock: int) -> str:
-    """Who has the lock, and what to do."""
-    taker = os.pread(lock, 20, 0).decode(errors="replace").strip()  # it may have ended since
+    """Who has the lock, and what to do about it, for the error message."""
+    # `taker` is the process that took the lock, as the file says. `holders` are those that have it now, as far as this
+    # user can see them. If the taker is not among them, it has ended, and its children still have its descriptor.
+    taker = os.pread(lock, 20, 0).decode(errors="replace").strip()
     holders = {str(pid): name for pid, name in lock_holders(os.fstat(lock)).items()}
     if holders and taker not in holders:
         named = ", ".join(f"pid {pid}, {name}" for pid, name in holders.items())
         return f"processes that an earlier server has left running ({named}): stop them first"
+    # We cannot see the locks of another user's process, so it counts as the holder if it exists.
     if holders or (taker.isdecimal() and is_another_users(int(taker))):
         return f"another server (pid {taker}): stop it first"
     return "a server that cannot be seen from here, perhaps in another container or on another machine: stop it first"
@@ -134,11 +143,11 @@ ID_BYTES = 8
 _ANEW_FILE: Final = "begin-anew"
 
 _WRITABLE_BY_NOBODY = frozenset({EROFS, ENOSPC, EDQUOT})
-"""The disk takes no write from any user."""
+"""With these errors, the disk is read-only or full, so running as another user would not help."""
 
 
 class DataDir:
-    """A data directory that belongs to this process. Opening its files again closes what was open of them."""
+    """A data directory that this process has locked. Opening a database again closes its earlier connection."""
 
     def __init__(self, path: Path, lock: DirLock) -> None:
         """Not called directly: see `open`."""
@@ -176,9 +185,10 @@ class DataDir:
         return data_dir
 
     def identify(self, name: str, app: str = "") -> SerfState:
-        """Count a start of the server under this name; returns its identity and its known members.
+        """Count a start of the server under this name, and return its identity and its known members.
 
-        Raises OtherAppError when what is here was made by the state machine of another app.
+        app: the name of the state machine that the server runs. Raises OtherAppError if the server has belonged to a
+        cluster with another state machine, whose commands this one could not apply.
         """
         serf = self._serf or self.open_serf()
         if serf.me.app not in ("", app) and self.cluster_id:
@@ -191,17 +201,17 @@ class DataDir:
 
     @property
     def cluster_id(self) -> str:
-        """The cluster that this server looks for, and founds no other; "" if it never belonged to one."""
-        # The two files are written one after the other, and a crash may have come between.
+        """The cluster that this server has belonged to, or "". It looks for that cluster, and founds no other."""
+        # Joining writes the id to one file after the other, so after a crash only one of them may have it.
         raft, serf = self._raft or self.open_raft(), self._serf or self.open_serf()
         return serf.me.cluster_id or raft.cluster_id
 
     def quarantine(self) -> str:
-        """Why the store must not be served; "" if it may."""
+        """Why the store must not be served, if it was found to differ from the other servers' stores; else ""."""
         return read_quarantine(self.path)
 
     def evidence(self) -> list[str]:
-        """The folders with the files of stores that differed."""
+        """The folders with copies of the databases, which were kept when the store was put in quarantine."""
         return [*map(str, evidence_in(self.path))]
 
     def sizes(self) -> dict[str, int]:
@@ -214,7 +224,7 @@ class DataDir:
         return found
 
     def open_raft(self) -> RaftDb:
-        """raft.db, freshly opened: what it says was read from the disk."""
+        """Open raft.db anew, so that all it reports is read from the disk and not remembered from a failed write."""
         self.thread.wait()  # closing a file during its commit crashes the process
         raft, self._raft = self._raft, None
         close_db(raft)
@@ -230,9 +240,9 @@ class DataDir:
         return self._serf
 
     def check_intact(self) -> None:
-        """Make sure that the files are as this server left them, and that no other one can be started here.
+        """Check that nobody has removed or replaced the open files, and take the lock again if its file is gone.
 
-        Raises as `RaftDb.check_intact`.
+        Raises FileGone if a database is lost, and WriteError or SyncError if the disk fails.
         """
         for db in (self._raft, self._serf):
             if db is not None:
@@ -240,14 +250,17 @@ class DataDir:
         self._lock.retake()
 
     def check_log(self) -> None:
-        """Read all of raft.db while it is in use, as a start would. Blocks. Raises StorageError."""
+        """Read all of raft.db while it is in use, as a start would. Blocks. Raises CorruptFile at the first error."""
         self.thread.wait()
         self.check_intact()
         for error in (self._raft or self.open_raft()).errors():
             raise CorruptFile(self.path / RAFT_DB, error)
 
     def begin_change(self, change: Callable[[Path], None]) -> Future[None]:
-        """Close the files, and call `change` with the directory in the disk's thread, for which `close` waits."""
+        """Close the files, and call `change` with the directory's path in the disk's thread.
+
+        The future has the outcome. It cannot be cancelled, because the thread cannot, and `close` waits for the change.
+        """
         self.close_files()
         ended: Future[None] = Future()
         ended.set_running_or_notify_cancel()
@@ -299,7 +312,7 @@ class DataDir:
             raise CorruptFile(self.path / RAFT_DB, error)
 
     def _renew_files(self) -> None:
-        """Rewrite the files of an earlier release, which could not shrink or has left deleted data in them."""
+        """Rewrite each file of an earlier release that cannot shrink, or has deleted data in its free pages."""
         for path in (self.path / RAFT_DB, self.path / SERF_DB):
             if not can_give_back(path) or has_deleted_data(path):
                 self.close_files()
@@ -307,7 +320,10 @@ class DataDir:
 
 
 def begin_anew(path: Path) -> None:
-    """Replace the closed files by empty ones, under a new id: the old one may have voted. Raises StorageError."""
+    """Replace the closed databases by those of a new server. Raises StorageError.
+
+    The server gets a new id, because it forgets its votes, and under the old id it could vote twice in one term.
+    """
     try:
         (path / _ANEW_FILE).touch()
         sync(path)
@@ -337,7 +353,7 @@ def close_db(db: RaftDb | SerfDb | None) -> None:
 
 
 def why_not_together(raft: RaftDb, serf: SerfDb) -> Iterator[str]:
-    """Why the two files cannot be one server's, as errors of raft.db."""
+    """Yield each reason why the two files cannot be one server's. In these texts, "it" is raft.db."""
     me = serf.me
     if raft.server_id != me.id:
         yield f"it belongs to server {raft.server_id} and serf.db to server {me.id}"
@@ -349,7 +365,11 @@ def why_not_together(raft: RaftDb, serf: SerfDb) -> Iterator[str]:
 
 
 def unusable(path: Path, error: OSError) -> DataDirError:
-    """The error for a data directory that cannot be written to.  Another directory would start an empty store."""
+    """The error for a data directory that cannot be written to.
+
+    It advises another directory only if this one has no data, because the server would start with an empty store there.
+    """
+    # A directory that we may not enter could have data that we cannot see.
     may_have_data = os.path.exists(path / RAFT_DB) or (os.path.isdir(path) and not os.access(path, os.X_OK))
     advice = (
         "repair the disk or the directory's permissions, or move all its files to a writable disk and point "
@@ -369,7 +389,7 @@ def make_folder(path: Path) -> None:
             sync(folder.parent)
         except OSError:
             with suppress(OSError):
-                folder.rmdir()  # the next start would find it, and take its name to be on the disk
+                folder.rmdir()  # The next start would otherwise find the folder, and never sync its name.
             raise
     if not path.is_dir():
         raise DataDirError(f"cannot use data directory {path}: it is a file; choose another directory with --data-dir")

@@ -1,4 +1,15 @@
-"""The thread that waits for the disk in place of the event loop, and the rule for when a write of the log needs it."""
+"""The thread that waits for the disk in place of the event loop, and the rule for when a write needs that thread.
+
+A *commit* here is the end of an SQLite transaction, which waits until the data is on the disk. On the event loop, a
+slow commit would delay heartbeats and reads. But the way to `DiskThread` and back costs time too. So `CommitLatency`
+lets the loop commit a write of Raft's log by itself if all of these hold:
+
+- Most of the latest commits took less than SLOW_S.
+- No commit has stalled within the last WARY_S.
+- The previous write ended at most QUIET_S ago, so the writes come in a steady stream.
+
+The module also registers hooks that keep a forked child from hanging on its parent's thread.
+"""
 
 from __future__ import annotations
 
@@ -17,13 +28,13 @@ Done = Callable[[BaseException | None], None]
 """Gets what a call has raised, or None."""
 
 SLOW_S: Final = 0.001
-"""A commit that takes this long is slow: the loop then gains more than the way to the thread and back costs."""
+"""A commit that takes this long is slow. The thread then saves the loop more time than the handover costs."""
 STALL_S: Final = 0.1
 """A commit that takes this long is a stall. All writes then go to the thread for WARY_S."""
 WARY_S: Final = 10.0
 """How long after a stall another one is expected."""
 QUIET_S: Final = 0.05
-"""Writes that are so far apart can afford the thread."""
+"""After a pause this long, a write goes to the thread. It costs rare writes little, and protects them from a stall."""
 _SLOW_SCORE_MAX: Final = 16
 _FORK_WAIT_S: Final = 0.1
 
@@ -31,23 +42,23 @@ _FORK_WAIT_S: Final = 0.1
 class CommitLatency:
     """Tracks how long commits take, to decide whether the next write of the log goes to the thread.
 
-    The thread costs a lone write a fifth to a half more processor time. So the loop commits by itself, but only a
-    steady stream of writes to a disk that has shown itself to be fast.
+    The thread costs a lone write a fifth to a half more processor time, which is why the loop commits where it can.
     """
 
     def __init__(self) -> None:
         self._slow_score = _SLOW_SCORE_MAX
-        """Rises with each slow commit, and falls faster with each fast one: a busy processor makes some look slow."""
+        """The disk counts as slow while this is above half of its maximum, as it is at the start. A slow commit adds 1
+        and a fast one subtracts 3, because a busy processor makes some commits of a fast disk look slow."""
         self._stalled_at = self._ended_at = -inf
 
     def needs_thread(self, now: float) -> bool:
-        """Whether a commit that begins now may be slow, or is too rare to be worth the risk."""
+        """Whether a commit that begins now may be slow, follows a pause, or comes soon after a stall."""
         return (
             self._slow_score > _SLOW_SCORE_MAX // 2 or now - self._ended_at > QUIET_S or now - self._stalled_at < WARY_S
         )
 
     def note(self, ended_at: float, elapsed_s: float) -> None:
-        """Record how long a write of the log took to commit, which is all that the thread can spare the loop."""
+        """Record a commit of Raft's log. `elapsed_s` excludes the SQL statements and the handover to the thread."""
         self._ended_at = ended_at
         if elapsed_s >= SLOW_S:
             self._slow_score = min(self._slow_score + 1, _SLOW_SCORE_MAX)
@@ -62,12 +73,14 @@ class CommitLatency:
 class DiskThread:
     """Runs one call at a time. Nothing else may touch the call's files meanwhile.
 
-    It is no executor, since those refuse work once Python exits, and a program may stop its server only then.
+    It is not a ThreadPoolExecutor, because those refuse work once Python begins to exit, and a program may stop its
+    server only then.
     """
 
     def __init__(self) -> None:
         self._calls: queue.SimpleQueue[tuple[Call, Done] | None] = queue.SimpleQueue()
         self._busy = threading.Lock()
+        """`start` acquires this in the caller's thread, and the disk's thread releases it when the call has ended."""
         self._thread: threading.Thread | None = None
 
     @property
@@ -76,7 +89,7 @@ class DiskThread:
         return self._busy.locked()
 
     def start(self, call: Call, done: Done) -> None:
-        """Begin a call. `done` is called in the thread, when the next call may begin."""
+        """Begin a call, while no other is under way. The thread calls `done` after it has stopped being busy."""
         if self._thread is None:
             thread = threading.Thread(target=self._run, name="quorate-disk", daemon=True)
             thread.start()
@@ -87,7 +100,7 @@ class DiskThread:
         self._calls.put((call, done))
 
     def wait(self, timeout_s: float = -1) -> None:
-        """Block until the call under way has ended."""
+        """Block until the call under way has ended, or for `timeout_s`, where -1 means without a limit."""
         if self._busy.acquire(timeout=timeout_s):
             self._busy.release()
 
@@ -101,7 +114,7 @@ class DiskThread:
     def _run(self) -> None:
         while work := self._calls.get():
             self._carry_out(*work)
-            del work  # it may hold megabytes of entries
+            del work  # It may hold megabytes of entries, which would otherwise stay in memory until the next call.
 
     def _carry_out(self, call: Call, done: Done) -> None:
         error = None
@@ -117,16 +130,17 @@ _running: weakref.WeakSet[DiskThread] = weakref.WeakSet()
 
 
 def _before_fork() -> None:
-    """Let calls end: a child would inherit SQLite's global mutexes as they are, and hang at its first use of SQLite.
+    """Wait briefly for the calls under way, because they may hold one of SQLite's global mutexes.
 
-    A call that takes longer waits for the disk, and holds none of them.
+    A child would inherit that mutex locked, and hang at its first use of SQLite. A call that takes longer than
+    _FORK_WAIT_S is waiting for the disk, and holds no such mutex.
     """
     for thread in list(_running):
         thread.wait(_FORK_WAIT_S)
 
 
 def _in_child() -> None:
-    """A child has no threads of its parent, and must not wait for one."""
+    """Reset each `DiskThread` in a forked child, which lacks the threads, and would wait for their calls for ever."""
     for thread in list(_running):
         DiskThread.__init__(thread)
     _running.clear()

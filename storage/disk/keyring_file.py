@@ -1,11 +1,10 @@
-"""keyring: the keys of this server, kept beside its databases while they differ from those of its key file.
+"""The file `keyring` in the data directory, which has a server's cluster keys while they differ from its key file.
 
-The key file of `start --key` may be read-only, and the server never writes it. So the ring of a rotation
-(transport/keys.py) is kept here. The file is replaced as a whole, readable by its owner only, and on the disk before a
-write is acknowledged.
+A *ring* is the set of cluster keys that a server uses and accepts while one key replaces another. The server has to
+remember it over a restart. But the key file of `start --key` may be read-only, so the server never writes there, and
+keeps the ring beside its databases instead. The file is replaced as a whole, and only its owner can read it.
 
-A *ring* is the set of cluster keys that a server uses and accepts while one key replaces another. The two messages
-below ask the persistence actor to write it.
+Other actors send `KeyringWrite` to the persistence actor, which answers `KeyringWritten` once the ring is on the disk.
 """
 
 from __future__ import annotations
@@ -29,20 +28,20 @@ _BYTES_MAX: Final = 64 * 1024
 @message("keyring.write", retry=False)
 @frozen
 class KeyringWrite:
-    """Keep this ring (an ask, answered by `KeyringWritten`). It holds secrets."""
+    """Asks the persistence actor to store an encoded ring. The ring holds secrets, so `repr` leaves it out."""
 
     ring: bytes = field(repr=False)
 
 
 @message("keyring.written")
 class KeyringWritten(Struct, frozen=True):
-    """The ring is on the disk, or may not be for the reason in `error`; then the one before it stays in use."""
+    """The ring is on the disk, unless there is an `error`. In that case the server goes on using the previous ring."""
 
     error: str = ""
 
 
 def read_keyring(folder: Path) -> Ring | None:
-    """The ring kept in a data directory, if there is one. Raises StorageError for a file that holds none."""
+    """The ring in a data directory, or None without that file. Raises StorageError if it is unreadable or damaged."""
     path = folder / FILE_NAME
     try:
         with path.open("rb") as file:
@@ -67,6 +66,7 @@ def write_keyring(folder: Path, ring: bytes) -> None:
             file.write(ring)
     except OSError as error:
         raise WriteError(f"{path} cannot be written ({error.strerror or error}): the keys are as before") from error
+    # The file has been replaced by now, so a failure from here on needs another message.
     try:
         sync(folder)
     except OSError as error:
@@ -77,7 +77,7 @@ def write_keyring(folder: Path, ring: bytes) -> None:
 
 
 def remove_keyring(folder: Path) -> None:
-    """Remove the ring: the key file has the only key. Raises WriteError."""
+    """Remove the ring, once the key file has the only key in use. Raises WriteError."""
     path = folder / FILE_NAME
     try:
         path.unlink(missing_ok=True)

@@ -1,7 +1,11 @@
-"""The table in raft.db that holds the log. Each row is an entry with its checksum.
+"""The table in raft.db that holds Raft's log. Each row is an entry with its checksum.
 
-The rows up to the anchor are garbage. When a snapshot is saved, the anchor moves in one step. Later writes then delete
-a few rows each, because deleting a long log at once would block the server.
+The *anchor* is the entry just before the first one that the log keeps. It is stored elsewhere in raft.db, together with
+the log's last index, so the caller passes both in. Saving a snapshot only moves the anchor, and leaves the rows up to
+it as *garbage*. Later writes then delete a few of those rows each, because deleting a long log at once would block the
+server.
+
+`load` reads the log, and stops at the first damage. `scan` is slower, and reports all damage.
 """
 
 from __future__ import annotations
@@ -15,7 +19,7 @@ from storage.disk.sqlite_file import data_checksum
 from storage.errors import CorruptFile
 
 Entry = tuple[bytes, int, int]
-"""(data, index, term): the engine's own order, so that nothing is converted on the hot path."""
+"""(data, index, term). Raft's core keeps entries in this order too, so that nothing is converted on the hot path."""
 
 SCHEMA = (
     # data is last: the other columns can then be read without walking the overflow pages of a large entry.
@@ -23,12 +27,13 @@ SCHEMA = (
 )
 
 _GARBAGE_ROWS_MIN = 32
+"""Even a small write deletes so many rows of garbage, unless they exceed the limit of bytes."""
 _GARBAGE_BYTES = 1 << 20
-"""The usual byte limit of one garbage deletion: to delete a large row, SQLite walks all of its pages."""
+"""The usual limit of bytes for one deletion of garbage, because SQLite walks all pages of a deleted row."""
 
 
 class LogTable:
-    """The rows of the log. Every method but `load` works inside the caller's transaction."""
+    """The rows of the log. The methods that write do so inside the caller's transaction."""
 
     def __init__(self, connection: sqlite3.Connection, path: Path) -> None:
         self._connection = connection
@@ -58,14 +63,15 @@ class LogTable:
     def collect_garbage(
         self, first_row: int, anchor_index: int, appended: Sequence[Entry], rows_min: int = _GARBAGE_ROWS_MIN
     ) -> int:
-        """Delete some rows up to the anchor, faster than the log grows; returns the lowest index that is left.
+        """Delete some garbage from `first_row` on, and return the lowest index that is left.
 
-        It deletes about a quarter more rows and bytes than `appended` has, and always at least one row.
+        appended: the entries that the same transaction adds. A large write deletes about a quarter more rows and bytes
+        than it adds, so that the garbage shrinks faster than the log grows. At least one row goes, however large it is.
         """
         count = len(appended)
         end = min(first_row + max(rows_min, count + count // 4), anchor_index + 1)
         size_max = max(_GARBAGE_BYTES, sum(len(data) for data, _, _ in appended) * 5 // 4)
-        # The length of a blob stands in its row's head: the blob itself is not read for it.
+        # SQLite stores the length of a blob in its row's header, so this does not read the entries' data.
         rows = self._connection.execute("SELECT idx, length(data) FROM entries WHERE idx < ? ORDER BY idx", (end,))
         size = 0
         for index, length in rows.fetchall():
@@ -77,9 +83,10 @@ class LogTable:
         return end
 
     def load(self, anchor: tuple[int, int], last: tuple[int, int]) -> list[Entry]:
-        """The entries between the anchor and the last one (both as index, term). Raises CorruptFile at an error."""
+        """The entries after `anchor` up to `last`, which are both (index, term). Raises CorruptFile at an error."""
         entries: list[Entry] = []
-        # This is quick on purpose: a server that starts may have hundreds of thousands of entries to read.
+        # A starting server may have hundreds of thousands of entries to read. So this loop repeats the tests of
+        # `_row_error`, instead of calling it for each row.
         add = entries.append
         index, term = anchor
         with closing(self._rows_after(index)) as rows:
@@ -100,13 +107,13 @@ class LogTable:
         return entries
 
     def scan(self, anchor: tuple[int, int], last: tuple[int, int]) -> Iterator[tuple[Entry | None, str]]:
-        """Every row after the anchor with its error ("" for none); then None with an error, if the log ends early."""
+        """Yield each row after the anchor with its error, or "". If the log does not end at `last`, None follows."""
         index, term = anchor
         with closing(self._rows_after(index)) as rows:
             for row in rows:
                 error = _row_error(row, index, term)
                 index = row[1]
-                term = term if error else row[2]
+                term = term if error else row[2]  # The term of a damaged row must not make the next row look wrong.
                 yield row[:3], error
         if (index, term) != last:
             yield None, _early_end(index, term, last)
@@ -121,7 +128,7 @@ def _early_end(index: int, term: int, last: tuple[int, int]) -> str:
 
 
 def _row_error(row: tuple[object, int, object, int], before: int, term_before: int) -> str:
-    """What is wrong with a row that follows this index and term."""
+    """What is wrong with a row that follows the entry with index `before` and term `term_before`; "" if nothing is."""
     data, index, term, crc = row
     if index != before + 1:
         return f"log entry {before + 1} is missing (the next one is {index})"

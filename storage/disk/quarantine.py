@@ -1,7 +1,11 @@
-"""The files of a server whose store differs from the majority's.
+"""The files of a server in *quarantine*, whose store was found to differ from the majority's.
 
-The file `quarantine` says why the store is not served. It is there until a leader's snapshot has replaced the store, so
-it holds over restarts. Before that, the databases are copied into a folder `evidence-TIME`.
+Such a server serves nothing from its store until a *resync* has replaced the store with the leader's snapshot. The
+steps are:
+
+1. `begin_quarantine` writes the reason into the file `quarantine`, so that the quarantine outlasts a restart.
+2. `keep_evidence` copies the databases into a folder `evidence-TIME`, so that you can find out later what went wrong.
+3. After the resync, `end_quarantine` removes the file. The evidence stays.
 """
 
 import shutil
@@ -16,10 +20,10 @@ from transport.telemetry.logs import logger
 
 QUARANTINE_FILE: Final = "quarantine"
 EVIDENCE_MAX: Final = 3
-"""The first copy and the latest ones are kept: a machine with bad memory must not fill its disk."""
+"""The most folders of evidence. The first and the latest stay. A machine with bad memory would fill its disk."""
 
 COPY_MAX_S: Final = 45.0
-"""The server is away during the copy, and its supervisor waits a minute for it."""
+"""The copy is given up after so long. It delays the persistence actor's start, for which the supervisor waits 60 s."""
 
 _PREFIX: Final = "evidence-"
 
@@ -48,7 +52,7 @@ def read_quarantine(data_dir: Path) -> str:
 
 
 def end_quarantine(data_dir: Path) -> None:
-    """Remove the quarantine's file. If that fails, the store is only resynced once more."""
+    """Remove the quarantine's file. A failure is only logged, because it just causes another resync after a restart."""
     try:
         (data_dir / QUARANTINE_FILE).unlink(missing_ok=True)
         sync(data_dir)
@@ -58,21 +62,22 @@ def end_quarantine(data_dir: Path) -> None:
 
 def evidence_in(data_dir: Path) -> list[Path]:
     """The folders of evidence, the latest one last."""
-    return sorted(data_dir.glob(f"{_PREFIX}*Z"))
+    return sorted(data_dir.glob(f"{_PREFIX}*Z"))  # The time ends in Z, and an unfinished copy in Z.new.
 
 
 def keep_evidence(data_dir: Path) -> None:
-    """Copy the closed databases, once for each quarantine. A failure is logged: the resync matters more."""
+    """Copy the closed databases, once for each quarantine. A failure is only logged, as the resync matters more."""
     reason_file = data_dir / QUARANTINE_FILE
     try:
         # The folder is named after the time of the quarantine, so a restart during the same quarantine finds it.
         folder = data_dir / f"{_PREFIX}{datetime.fromtimestamp(reason_file.stat().st_mtime, UTC):%Y%m%dT%H%M%S.%fZ}"
         if folder.exists():
             return
-        # Remove unfinished copies, and all but the first and the latest finished one, to make room for this one.
+        # Remove the unfinished copies, and enough finished ones that EVIDENCE_MAX remain together with the new copy.
+        # The slice is [1:-1], which spares the first and the latest.
         for old in (*data_dir.glob(f"{_PREFIX}*Z.new"), *evidence_in(data_dir)[1 : 2 - EVIDENCE_MAX]):
             shutil.rmtree(old)
-        # The leader's snapshot needs as much room again.
+        # The resync needs about as much room for the leader's snapshot as the copy does, so we ask for twice the size.
         files = [*data_dir.glob("*.db*")]
         if shutil.disk_usage(data_dir).free < 2 * sum(file.stat().st_size for file in files):
             _log.error("no evidence is kept, because %s has no room for both a copy and the resync", data_dir)
@@ -95,6 +100,7 @@ def _copy(files: list[Path], folder: Path) -> None:
                     if time.monotonic() > deadline:
                         raise TimeoutError(f"the copy takes more than {COPY_MAX_S:g} s")
                     copy.write(block)
+                    # Each block is synced, because one long sync at the end could not be stopped at the deadline.
                     copy.flush()
                     full_sync(copy.fileno())
         sync(draft)

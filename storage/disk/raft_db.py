@@ -2,15 +2,22 @@
 
 Each write is one transaction, and is on disk when `RaftDb.write` returns. Each write is also checked against the
 invariants that need no other server (Raft, figures 2 and 3). The term never falls, and has only one vote. The entries
-have no gaps, and their terms never fall. A committed entry is never deleted, and the cluster id never changes. A write
-that would break an invariant raises InvalidWriteError, because it reveals a bug, and stopping is safer than storing it.
+have no gaps, and their terms never fall. A committed entry is never truncated, and no `write` changes the cluster id
+once it is set. A write that would break an invariant raises InvalidWriteError, because it reveals a bug, and stopping
+is safer than storing it.
 
-`JournalState` is the one row that describes the log, and each of its methods checks one kind of change. A write has two
-halves, so that a thread can do the slow one: `prepare_write` runs the statements, and returns a `Commit` that waits for
-the disk. The fields of `RaftDb` change only after that commit.
+`JournalState` is the one row that describes the log, and each of its methods checks one kind of change. The term and
+the vote in it are called the *hard state*. A write has two halves, so that a thread can do the slow one:
+`prepare_write` runs the SQL statements, and returns a `Commit`, a function that ends the transaction and waits for the
+disk. The fields of `RaftDb` change only after that, so a failed transaction leaves them as they were.
 
-A snapshot moves the anchor, and leaves the rows before it and the chunks of the old snapshot as *garbage*. Each later
-write deletes a little of that.
+The *anchor* is the entry just before the first one that the log keeps. A snapshot consists of *chunks*, which are
+*staged* over several transactions, until one write puts the snapshot *in force* and moves the anchor. The rows up to
+the anchor and the chunks of the old snapshot are then *garbage*, of which each later write deletes a little.
+
+Two words have a second meaning here. In `fold_log` and `has_long_log`, the log is SQLite's write-ahead log (WAL), and
+to *fold* it is to copy it into the database. And `commit_index`, `committed` and `write.commit` are about Raft's commit
+of an entry, whereas every other commit is that of a transaction.
 """
 
 from __future__ import annotations
@@ -45,14 +52,17 @@ SCHEMA = (
 
 
 class JournalState(Struct, frozen=True):
-    """Hard state, cluster id, commit index and both ends of the log: the one row of the table, field by field."""
+    """The one row of the table `state`: the hard state, the cluster id, the commit index and both ends of the log.
+
+    The fields are in the order of the columns.
+    """
 
     server_id: str
     cluster_id: str
     term: int
     voted_for: str | None
     commit_index: int
-    """A lower bound of the true commit index."""
+    """A lower bound of Raft's commit index, up to which a restarted server can apply its log at once."""
     anchor_index: int
     """The index before the first entry that is kept."""
     anchor_term: int
@@ -81,7 +91,10 @@ class JournalState(Struct, frozen=True):
         return replace(self, cluster_id=cluster_id, term=term, voted_for=None)
 
     def truncated(self, index: int, term_before: int | None) -> JournalState:
-        """A copy without the entries from `index` on.  term_before: the previous entry's term, if there is one."""
+        """A copy without the entries from `index` on.
+
+        term_before: the term of entry `index - 1`, or None if the log has no such entry. Nothing is cut off then.
+        """
         if index <= self.commit_index:
             raise InvalidWriteError(f"deleting from entry {index} on, but {self.commit_index} is committed")
         if index > self.last_index or term_before is None:
@@ -108,7 +121,7 @@ class JournalState(Struct, frozen=True):
         return replace(self, commit_index=index) if index > self.commit_index else self
 
     def emptied(self, index: int, term: int) -> JournalState:
-        """A copy with an empty log that continues after this entry, which a leader's snapshot covers."""
+        """A copy with an empty log that continues after this entry, which a snapshot covers."""
         if index < self.commit_index:
             raise InvalidWriteError(f"a snapshot at {index} would replace entries up to {self.commit_index}")
         return replace(self, last_index=index, last_term=term)._with_anchor(index, term)
@@ -126,7 +139,7 @@ class JournalState(Struct, frozen=True):
 
 
 def fresh_state(server_id: str) -> JournalState:
-    """The state of an empty journal. The engine's log begins with an entry of its own: index 1, term 0."""
+    """The state of a new server. Raft's core begins every log with a dummy entry of index 1 and term 0, the anchor."""
     return JournalState(server_id, "", 0, None, 1, 1, 0, 1, 0)
 
 
@@ -159,11 +172,11 @@ FILE_NAME = "raft.db"
 
 _SCHEMA = (*SCHEMA, *LOG_SCHEMA, *SNAPSHOT_SCHEMA)
 _GARBAGE_ROWS = 1024
-"""How many rows of the log are deleted at once when no write waits."""
+"""How many rows of garbage `prepare_shrink` deletes at once. It can take more than a write, as nobody waits for it."""
 
 
 class RaftDb:
-    """An open raft.db. Every method blocks until the disk has answered, but `prepare_…` leave that to a `Commit`."""
+    """An open raft.db. Its methods wait for the disk, except that `prepare_…` leave the waiting to a `Commit`."""
 
     def __init__(self, path: Path) -> None:
         """Open an existing file and check its state. Raises CorruptFile or StorageError."""
@@ -227,7 +240,9 @@ class RaftDb:
         state = self._state
         anchor, last = (state.anchor_index, state.anchor_term), (state.last_index, state.last_term)
         with errors_of(self._path):
-            self._file.connection.execute("PRAGMA shrink_memory")  # or a file in use is read from SQLite's cache
+            # This empties SQLite's cache. Otherwise a file that is in use would be checked in memory, not on the disk.
+            self._file.connection.execute("PRAGMA shrink_memory")
+            # `load` is quick but stops at the first error, so the slower `scan` runs only if there is one.
             try:
                 self._check_log(self._log.load(anchor, last))
             except CorruptFile as error:
@@ -235,7 +250,7 @@ class RaftDb:
             yield from filter(None, self._snapshots.scan())
 
     def chunk(self, index: int, number: int) -> bytes | None:
-        """One chunk of the snapshot at `index`, None when there is none any more. Raises CorruptFile."""
+        """One chunk of the snapshot at `index`, or None if that snapshot is gone. Raises CorruptFile."""
         with errors_of(self._path):
             return self._snapshots.read(index, number)
 
@@ -259,6 +274,7 @@ class RaftDb:
             raise CorruptFile(self._path, f"the snapshot at {snapshot.index} does not belong to the log")
 
     def _saved(self, row: SnapshotRow) -> SnapshotSave:
+        """Describe the snapshot in force for `load`. Its chunks stay in the file, and `staged` is their count."""
         return SnapshotSave(
             index=row.index,
             term=row.term,
@@ -272,17 +288,19 @@ class RaftDb:
         )
 
     def stage(self, first: int, *chunks: bytes) -> None:
-        """Keep chunks of a snapshot that this server makes, numbered from `first` on.
+        """Store chunks of a snapshot that this server makes, numbered from `first` on. Number 0 begins a new snapshot.
 
-        Raises WriteError when they cannot be kept, or do not follow the chunk before them; the staging is off then.
+        Raises WriteError if they cannot be stored, or do not follow the chunk before them. All staged chunks are then
+        dropped, and the caller has to begin again.
         """
         self.prepare_stage(first, *chunks)()
         self._file.fold_long_log()
 
     def prepare_stage(self, first: int, *chunks: bytes) -> Commit:
-        """`stage` up to its commit."""
+        """The first half of `stage`, which returns the commit."""
         snapshots = self._snapshots.present
-        # Forget the staging first, so that it is off if this transaction fails. The commit puts it back.
+        # `made` describes the chunks that this server has staged. It is cleared first, so that they are dropped if this
+        # transaction fails. The commit sets it again.
         self._snapshots.adopt(replace(snapshots, made=StagedChunks()), has_garbage=True)
         with self._file.preparation():
             for number, chunk in enumerate(chunks, first):
@@ -293,14 +311,14 @@ class RaftDb:
     def write(self, write: RaftWrite) -> None:
         """One transaction, on the disk when this returns.
 
-        Raises WriteError (nothing kept, the file can be used), SyncError (unknown what was kept: close and reopen) or
-        InvalidWriteError (a program error, nothing kept).
+        After WriteError, nothing was stored and the file can still be used. After SyncError, nobody knows what was
+        stored, so close the file and open it again. InvalidWriteError means a bug, and nothing was stored.
         """
         self.prepare_write(write)()
         self._file.fold_long_log()
 
     def prepare_write(self, write: RaftWrite) -> Commit:
-        """`write` up to its commit. After that, `fold_log` is the caller's to call if it `has_long_log`."""
+        """The first half of `write`, which returns the commit. After the commit, call `fold_log` if `has_long_log`."""
         save = write.snapshot
         with self._file.preparation():
             state = self._state
@@ -318,6 +336,7 @@ class RaftDb:
             if write.append:
                 state = state.appended(write.append)
                 self._log.append(write.append)
+            # This comes after the append, because the snapshot may end at an entry that this same write brings.
             if save is not None and self._term_of(state, save.index) != save.term:
                 raise InvalidWriteError(f"the snapshot at {save.index} does not belong to the log")
             in_force = snapshots.in_force
@@ -325,7 +344,7 @@ class RaftDb:
             state = state.committed(max(write.commit or 0, in_force.index if in_force else 0))
             put_state(self._file.connection, state)
             if write.level is not None:
-                self._file.record_level(write.level)
+                self._file.record_level(write.level)  # Releases that do not know this level now refuse the file.
             first_row = self._first_row
             if first_row <= state.anchor_index:
                 first_row = self._log.collect_garbage(first_row, state.anchor_index, write.append)
@@ -333,14 +352,14 @@ class RaftDb:
         return partial(self._commit, state, first_row, snapshots, has_garbage)
 
     def _commit(self, state: JournalState, first_row: int, snapshots: SnapshotSet, has_garbage: bool) -> None:
-        """Commit, and only then take over what the transaction has changed."""
+        """Commit the transaction, and only then copy what it has changed into this object's fields."""
         self._file.commit()
         self._state, self._first_row = state, first_row
         if snapshots is not self._snapshots.present or has_garbage != self._snapshots.has_garbage:
             self._snapshots.adopt(snapshots, has_garbage=has_garbage)
 
     def recover(self, cluster_id: str, term: int, data: bytes) -> None:
-        """Join another cluster with this log and one more entry, of a new term; raises as ``write``."""
+        """Move this log to a recovered cluster, and append an entry with `data` in a new term. Raises as `write`."""
         with self._file.transaction():
             state = self._state.recovered(cluster_id, term)
             entries = [(data, state.last_index + 1, term)]
@@ -350,7 +369,7 @@ class RaftDb:
         self._state = state
 
     def forget_cluster(self) -> None:
-        """Belong to no cluster, which only a server without a log may; raises as ``write``."""
+        """Forget the cluster, the term and the vote. Only a server without entries may do that. Raises as `write`."""
         state = fresh_state(self.server_id)
         if self._state.last_index != state.last_index:
             raise InvalidWriteError(f"a log up to entry {self._state.last_index} cannot move to another cluster")
@@ -359,26 +378,30 @@ class RaftDb:
         self._state = state
 
     def check_intact(self) -> None:
-        """Make sure that what was written is still on the disk, and count the free pages.
+        """Check that nobody has removed or replaced the file, and count its free pages. Call this once a second.
 
-        Raises FileGone, or as ``write``.
+        Raises FileGone, or as `write`.
         """
         self._file.check_intact()
         snapshot = self._snapshots.present.in_force
+        # The next snapshot will need as much room as this one, so that many free pages are not given back to the disk.
         self._space.count_free_pages(reserved_bytes=snapshot.size if snapshot else 0)
 
     @property
     def fold_error(self) -> str:
-        """Why writes are refused until `fold_log` succeeds; "" if they are not."""
+        """Why the last `fold_log` has failed, or "". Writes are refused until one succeeds."""
         return self._file.fold_error
 
     @property
     def can_shrink(self) -> bool:
-        """Whether there is garbage to delete, or room to give back."""
+        """Whether there is garbage to delete, or there are free pages to give back to the disk."""
         return self._snapshots.has_garbage or self._first_row <= self._state.anchor_index or self._space.has_surplus
 
     def prepare_shrink(self) -> Commit:
-        """Delete some garbage and release some free pages: a server may get no write for long. Raises as ``write``."""
+        """Delete some garbage, and give some free pages back to the disk. Returns the commit, and raises as `write`.
+
+        Writes delete garbage too, but an idle server may get none for a long time.
+        """
         first_row, anchor_index = self._first_row, self._state.anchor_index
         with self._file.preparation():
             if first_row <= anchor_index:
@@ -402,13 +425,19 @@ class RaftDb:
         return state
 
     def _move_anchor(self, state: JournalState, save: SnapshotSave) -> JournalState:
-        """Cut the log's beginning off for a new snapshot, or all of the log if the snapshot replaces it."""
+        """Move the anchor to `save.keep_from` for a new snapshot. There are three cases.
+
+        - Usually that entry is in the log, and the entries after it stay.
+        - With `discard_log`, a leader's snapshot replaces the whole log.
+        - If that entry is beyond the last one that was written here, the log is empty too, and continues after it.
+        """
         if save.keep_from > save.index or (save.discard_log and save.keep_from != save.index):
             raise InvalidWriteError(f"a log kept from {save.keep_from} beside a snapshot at {save.index}")
         before = self._snapshots.present.in_force
         if before is not None and save.index < before.index:
             raise InvalidWriteError(f"a snapshot at {save.index} after one at {before.index}")
         if save.discard_log:
+            # The rows up to the new anchor become garbage, but those after it would pass for entries, so they go now.
             self._log.delete_from(save.index + 1)
         if save.discard_log or save.keep_from > state.last_index:
             return state.emptied(save.keep_from, save.keep_from_term)

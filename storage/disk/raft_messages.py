@@ -1,7 +1,15 @@
 """The messages between the raft actor and the persistence actor about raft.db, and the values in them.
 
-An *ask* is a message whose sender waits for the answer. The raft actor's *incarnation* changes when it is restarted, so
-that late messages of its predecessor can be told apart. The *engine* is Raft's core.
+The raft actor begins with `RaftLoad`, and then sends a `RaftWrite` for each turn in which it has changed something. Its
+*incarnation* changes when it is restarted, so that late messages of its predecessor can be told apart.
+
+A snapshot consists of *chunks*, and may be too large for one transaction. So its chunks are first *staged*, which means
+stored without effect. `SnapshotStage` does that for the server's own snapshot, and `RaftWrite.stage` for a leader's. A
+`SnapshotSave` in a write then puts the snapshot *in force*, and moves the *anchor*, which is the entry just before the
+first one that the log keeps. `SnapshotRead` reads the chunks back one by one.
+
+An *ask* is a message whose sender waits for the answer. In `@message`, `retry=False` means that the message is not
+delivered again after its handler has crashed, and `owed` that even a full mailbox accepts it.
 """
 
 from __future__ import annotations
@@ -18,37 +26,37 @@ Chunk = tuple[int, bytes]
 
 
 class HardState(Struct, frozen=True):
-    """What has to survive before a vote or an acknowledgement leaves (Raft, figure 2: persistent state)."""
+    """The term and the vote, which must be on the disk before a vote or an acknowledgement is sent (Raft, figure 2)."""
 
     term: int
     voted_for: str | None
-    """Server id the vote of `term` went to."""
+    """The id of the server that got this server's vote in `term`, or None."""
 
 
 class SnapshotSave(Struct, frozen=True):
     """A snapshot of the state machine, and from where on the log is kept."""
 
     index: int
-    """Last entry the snapshot covers."""
+    """The index of the last entry that the snapshot covers. `term` is that entry's term."""
     term: int
     configuration: bytes
-    """The Raft configuration as of `index`, opaque here."""
+    """Raft's configuration as of `index`, which is stored without being decoded."""
     chunks: list[bytes]
-    """The whole state, or empty when its chunks lie in raft.db already."""
+    """All chunks of the snapshot, or an empty list if they are staged in raft.db already."""
     keep_from: int
-    """Entries up to and with this index are deleted and it becomes the anchor: at most `index`, less to leave a tail
-    of entries for slow followers. Where it lies behind the last entry written, `append` goes on from it."""
+    """The new anchor. Despite the name, this entry is deleted too, with all before it. It is at most `index`, and a
+    lower value leaves some entries for slow followers. If it is beyond the last entry that was written, the log becomes
+    empty, and continues after it."""
     keep_from_term: int
     discard_log: bool
-    """The snapshot comes from a leader and the log does not hold its last entry: nothing of the log stays, and
-    `keep_from` is `index`."""
+    """Whether the snapshot replaces the whole log, because it comes from a leader and the log does not have its last
+    entry. `keep_from` is `index` then."""
     staged: int = 0
-    """How many of its chunks are in raft.db already. A leader's snapshot gets them by `RaftWrite.stage`, and this
-    server's own by `SnapshotStage`. Those of a loaded snapshot are read one by one with `SnapshotRead`."""
+    """How many chunks the snapshot has in raft.db. It is 0 if they come in `chunks`."""
     received: bool = False
-    """The snapshot is a leader's."""
+    """Whether the snapshot comes from a leader. Otherwise this server has made it."""
     size: int = 0
-    """Bytes of the staged chunks."""
+    """The bytes of the staged chunks."""
 
     @property
     def total(self) -> int:
@@ -56,7 +64,7 @@ class SnapshotSave(Struct, frozen=True):
         return len(self.chunks) or self.staged
 
     def without_chunks(self) -> SnapshotSave:
-        """A copy without its chunks, which are in raft.db."""
+        """A copy that describes the snapshot once it is saved, so that its chunks need not stay in memory."""
         if not self.chunks:
             return self
         return replace(self, chunks=[], staged=len(self.chunks), size=sum(map(len, self.chunks)))
@@ -64,23 +72,22 @@ class SnapshotSave(Struct, frozen=True):
 
 @message("raft.stage", retry=False)
 class SnapshotStage(Struct, frozen=True):
-    """Chunks of a snapshot that this server makes (an ask, answered by `SnapshotStaged`).
+    """Stages chunks of a snapshot that this server makes. It is an ask, which is answered by `SnapshotStaged`.
 
-    Staged chunks are without effect until a `RaftWrite` names the snapshot with their number in `staged`. Staging in
-    steps keeps a large snapshot from blocking the loop in one transaction. Number 0 drops an unfinished staging. A
-    snapshot that is put in force, of this server or a leader, ends it.
+    The chunks have no effect until a `RaftWrite` has a `SnapshotSave` whose `staged` is their count. Chunk 0 drops the
+    chunks that were staged before. They are also dropped if any other snapshot is put in force.
     """
 
     incarnation: int
     """The raft actor's incarnation, as in `RaftWrite`."""
     number: int
-    """Position of the first chunk, from 0 without gaps."""
+    """The number of the first of these chunks. A snapshot's chunks are numbered from 0 without gaps."""
     chunks: list[bytes]
 
 
 @message("raft.staged")
 class SnapshotStaged(Struct, frozen=True):
-    """The chunks are kept, or the staging is off for the reason in `error`."""
+    """The chunks are stored, unless there is an `error`. In that case all staged chunks are dropped."""
 
     error: str = ""
 
@@ -95,14 +102,17 @@ class SnapshotRead(Struct, frozen=True):
 
 @message("raft.snapshot_piece")
 class SnapshotPiece(Struct, frozen=True):
-    """The chunk, or None: there is no such snapshot any more."""
+    """The chunk, or None if that snapshot is gone."""
 
     data: bytes | None
 
 
 @message("raft.hold_snapshots", retry=False)
 class SnapshotHold(Struct, frozen=True):
-    """Snapshots at these indexes stay readable when a newer one is put in force, until the next such message."""
+    """Keeps the snapshots at these indexes readable when a newer one is put in force, until the next such message.
+
+    A leader holds the snapshots that it is still sending to other servers.
+    """
 
     incarnation: int
     indexes: list[int]
@@ -112,34 +122,34 @@ class SnapshotHold(Struct, frozen=True):
 class RaftWrite(Struct, frozen=True, array_like=True):
     """Everything that changed in one turn of the raft actor, for one transaction.
 
-    Done in this order: hard state, cluster id, truncation, a snapshot of one's own, staging, a leader's snapshot,
-    append, commit. None (or an empty list) leaves a part as it is. Answered by `RaftWritten` once it is on the disk.
+    The changes are made in this order: hard state, cluster id, truncation, this server's own snapshot, staging, a
+    leader's snapshot, append, commit index. None or an empty list changes nothing. `RaftWritten` is the answer.
     """
 
     incarnation: int
     """The raft actor's incarnation.  Only the one that loaded last may write."""
     sequence: int
-    """Rises with every write, from 1. After an error the writes behind it are refused too, until the failed one comes
-    again: no later write may overtake it and leave a gap. A write that is done already is only acknowledged again."""
+    """The number of this write, from 1 in each incarnation. If write 7 fails, the later writes are refused too until 7
+    is sent again, because they would leave a gap. A write that is on the disk already is only acknowledged again."""
     hard_state: HardState | None = None
     truncate_from: int | None = None
     """Entries with this index and above are deleted, before anything is appended."""
     append: list[Entry] = field(default_factory=list)
     commit: int | None = None
-    """The commit index as a hint for the next start; never lowered, and cut to the last entry."""
+    """Raft's commit index, as a hint for the next start. The stored one never falls, nor exceeds the last entry."""
     cluster_id: str | None = None
     snapshot: SnapshotSave | None = None
     stage: list[Chunk] = field(default_factory=list)
-    """Chunks of a leader's snapshot as they arrive; number 0 drops what was staged of another one."""
+    """Chunks of a leader's snapshot as they arrive. Chunk 0 drops what was staged of an earlier leader's snapshot."""
     source: SnapshotSource | None = None
-    """With chunk 0: whose snapshot it is. What has arrived of it is then found again by a restart."""
+    """Identifies the leader's snapshot, and comes with chunk 0. A restarted server can then resume the transfer."""
     level: int | None = None
-    """The level of the log (storage/levels.py), when it changes: releases that do not know it then refuse the file."""
+    """The cluster's level, if it has changed. Releases that do not know that level then refuse to open the file."""
 
 
 @message("raft.written", urgent=True, owed=True)
 class RaftWritten(Struct, frozen=True, array_like=True):
-    """The answer to a write: on the disk, or not done at all for the reason in `error`."""
+    """The answer to a write. The write is on the disk, unless there is an `error`. In that case none of it is."""
 
     incarnation: int
     sequence: int
@@ -148,7 +158,7 @@ class RaftWritten(Struct, frozen=True, array_like=True):
 
 @message("raft.disk_fault")
 class DiskErrorReport(Struct, frozen=True):
-    """What the disk refuses apart from writes of the log, such as a checkpoint; "" once that is over."""
+    """Tells Raft of a disk error outside of its own writes, such as a failed checkpoint. "" says that it is over."""
 
     error: str
 
@@ -162,30 +172,33 @@ class RaftLoad(Struct, frozen=True):
 
 @message("raft.loaded")
 class RaftLoaded(Struct, frozen=True):
-    """Everything raft.db holds, each record checked."""
+    """All that raft.db holds but the snapshot's chunks, with each record checked, and the state of the quarantine."""
 
     hard_state: HardState
     cluster_id: str
-    """"" before the server belonged to a cluster."""
+    """It is "" if the server has never belonged to a cluster."""
     anchor_index: int
-    """The index before the first entry kept; 1 in a fresh journal: the engine's log starts with an entry of its own."""
+    """The index before the first kept entry. It is 1 in a new file, because every log begins with a dummy entry."""
     anchor_term: int
     entries: list[Entry]
-    """Continuous, from anchor_index + 1."""
+    """The entries from `anchor_index + 1` on, without gaps."""
     commit: int
-    """At least the snapshot's index, at most the last entry."""
+    """A lower bound of the commit index. It is at least the snapshot's index, and at most that of the last entry."""
     snapshot: SnapshotSave | None
-    """The last saved one, its chunks left in raft.db; its `keep_from` is the anchor."""
+    """The snapshot in force, whose chunks stay in raft.db. Its `keep_from` is the anchor."""
     arriving: StagedChunks = field(default_factory=StagedChunks)
     """What has arrived of a leader's snapshot."""
     quarantine: str = ""
-    """Why the store must not be served (quarantine.py); "" if it may."""
+    """Why the store must not be served, if it was found to differ from the other servers' stores; else ""."""
     evidence: list[str] = field(default_factory=list)
-    """The folders with the files of stores that differed."""
+    """The folders with copies of the databases, which were kept when the store was put in quarantine."""
 
 
 @message("raft.quarantine")
 class QuarantineStore(Struct, frozen=True):
-    """Write the quarantine flag, keep the files as evidence, and have the raft actor started anew."""
+    """Says that the store differs from the majority's, and must not be served until a leader's snapshot replaces it.
+
+    The persistence actor records that on the disk, copies the files as evidence, and has the raft actor restarted.
+    """
 
     why: str

@@ -1,11 +1,22 @@
-"""Writes a recovery (actors/raft/recovery.py) into a data directory that no actor is using, or undoes a recovery.
+"""Writes a recovery into a data directory that no actor is using, or undoes a recovery.
 
-Both files are copied first. Then raft.db is changed in one transaction, followed by serf.db. After a crash in between,
-the files belong to different clusters, so no server starts with them. The copy is complete by then, so you can undo the
-recovery and repeat it. Undoing replaces one file after the other and removes the copy last, so it can be repeated too.
+A *recovery* turns the survivors of a lost majority into a new cluster. The caller works out that cluster's id, its term
+and the log entry with its configuration. `Stopped` writes them, and `Recovered` undoes that.
 
-The module also moves a server that has no log to another cluster (`move_empty_server`), and manages the copies that
---auto-recover leaves behind.
+Both databases are copied first. Then raft.db is changed in one transaction, followed by serf.db. After a crash in
+between, the files belong to different clusters, so no server starts with them. The copy is complete by then, so you can
+undo the recovery and repeat it. An undo replaces one file after the other and removes the copy last, so it can be
+repeated too.
+
+The copies are folders in the data directory. `back_up` makes such a copy, and has nothing to do with --backup-to.
+
+    before-recovery-TIME             the files from before an operator's recovery
+    before-recovery-TIME.auto        the files that --auto-recover gave up, whose writes are at the backup target
+    before-recovery-TIME.unshipped   the same, if the target may lack some of their writes
+    before-undo-TIME                 the files that an undo has replaced
+    any of these with .new           a copy that is not complete yet
+
+The module also moves a server that has no log to another cluster (`move_empty_server`).
 """
 
 from __future__ import annotations
@@ -60,7 +71,7 @@ class Stopped:
         return _copy_files(self.path, _next_copy(self.path, BACKUP_PREFIX))
 
     def back_up_once(self, *, is_shipped: bool) -> Path:
-        """Like `back_up`, but this deletes the earlier copies that are not needed, because no operator is there to.
+        """Like `back_up`, for --auto-recover. No operator cleans up then, so this deletes needless earlier copies.
 
         is_shipped: the backup target has every acknowledged write of these files, so the next call may delete the copy.
         """
@@ -69,6 +80,7 @@ class Stopped:
         shipped = [flag.parent for flag in self.path.glob(f"{BACKUP_PREFIX}*{AUTO_SUFFIX}/{_SHIPPED_FILE}")]
         for earlier in (*shipped, *self.path.glob(f"{BACKUP_PREFIX}*.new")):
             shutil.rmtree(earlier, ignore_errors=True)
+        # The new copy is marked only now, so that the loop above has not deleted it.
         if is_shipped:
             with suppress(OSError):  # Without that file, the copy is only kept for longer than necessary.
                 (copy / _SHIPPED_FILE).touch()
@@ -80,6 +92,7 @@ class Stopped:
         entry: the entry with that cluster's configuration, which is appended to the log.
         others: the servers that stay, beside this one. All further members are forgotten.
         """
+        # A member that this server knew keeps its record, and only takes the address from `others`.
         known = {member.id: member for member in self.serf.members}
         kept = [replace(known[one.id], address=one.address) if one.id in known else one for one in others]
         gone = known.keys() - {one.id for one in others}
@@ -89,7 +102,7 @@ class Stopped:
             serf.write(SerfWrite(cluster_id=cluster_id, left=False, upsert=kept, remove=sorted(gone)))
 
     def write_or_undo(self, cluster_id: str, term: int, entry: bytes) -> Path:
-        """Back up, and write the recovery of this server alone; returns the copy.  A failed write is undone."""
+        """Copy the files, and write a recovery with no other server. Returns the copy. A failed write is undone."""
         copy = self.back_up()
         try:
             self.write(cluster_id, term, entry, [])
@@ -101,7 +114,10 @@ class Stopped:
 
 @frozen
 class Recovered:
-    """The data directory of a stopped server that was recovered, locked."""
+    """The locked data directory of a stopped server that was recovered.
+
+    copy: the folder with the files from before the last recovery. before: what the raft.db in that folder holds.
+    """
 
     path: Path
     copy: Path
@@ -114,14 +130,16 @@ class Recovered:
         return kept
 
     def put_back(self) -> None:
-        """Replace the files by those of the copy, and remove that. Raises StorageError."""
+        """Replace the databases by those of the copy, and remove the copy. Raises StorageError."""
         try:
             for name in _FILES:
                 draft = self.path / "copy.new"
                 shutil.copy2(self.copy / name, draft)
                 sync(draft)
                 draft.replace(self.path / name)
-                # The replaced file's WAL goes last. After a crash in between, the copy is refused beside that WAL.
+                # The companions are the replaced file's write-ahead log and the like. If they went first, a crash could
+                # leave that file without its latest writes. As it is, a crash leaves the copy beside a log that does
+                # not belong to it, which a server notices and refuses.
                 for companion in companions(self.path / name):
                     companion.unlink()
             sync(self.path)
@@ -134,7 +152,11 @@ class Recovered:
 
 
 def _next_copy(path: Path, prefix: str) -> Path:
-    """A name with the time.  It sorts last even if the clock was set back, since an undo takes the last copy."""
+    """The path for a new copy, named by the time.
+
+    An undo takes the copy that sorts last. So the time is at least a second after that of every earlier copy, even if
+    the clock was set back.
+    """
     form, moment = f"{prefix}%Y%m%d-%H%M%S", time.time()
     for earlier in path.glob(f"{prefix}*"):
         with suppress(ValueError):
@@ -168,7 +190,7 @@ def recovered_server(path: Path) -> Iterator[Recovered]:
 
 
 def _copy_files(path: Path, folder: Path) -> Path:
-    """Copy both databases, as far as they exist, and the files beside them into a new folder."""
+    """Copy the databases that exist, with their write-ahead logs, into a new folder that appears only when complete."""
     draft = path / f"{folder.name}.new"
     try:
         draft.mkdir(mode=0o700)
@@ -199,7 +221,7 @@ def _copies(path: Path) -> list[Path]:
 def stopped_server(path: Path) -> Iterator[Stopped]:
     """Lock the data directory of a server that does not run, and read it.
 
-    Raises DataDirError when it is in use or none, UnsoundError when it is damaged, StorageError.
+    Raises DataDirError if it is in use or is not a data directory, UnsoundError if it is damaged, and StorageError.
     """
     missing = [name for name in _FILES if not (path / name).exists()]
     if missing:
@@ -209,7 +231,7 @@ def stopped_server(path: Path) -> Iterator[Stopped]:
 
 
 def read_sound(path: Path) -> Stopped:
-    """Check and read a data directory that the caller has locked. Raises UnsoundError or StorageError."""
+    """Read a data directory that the caller has locked. Raises UnsoundError if it is damaged or in quarantine."""
     findings = check_files(path).findings
     if findings:
         undo = "; if a recovery was interrupted here, undo it first, with --undo" if _copies(path) else ""
@@ -226,9 +248,10 @@ def read_sound(path: Path) -> Stopped:
 
 
 def move_empty_server(path: Path, cluster_id: str, member: KnownMember) -> None:
-    """Make a server without a log, whose directory the caller has locked, look for a member of another cluster.
+    """Move a server without a log to the cluster `cluster_id`, of which it will know only `member`.
 
-    raft.db forgets its cluster first, so the files belong together after a crash at any point. Raises StorageError.
+    The caller has locked the directory. raft.db forgets its cluster first, and then fits a serf.db of any cluster. So
+    the files belong together after a crash at any point. Raises StorageError.
     """
     with closing(RaftDb(path / RAFT_DB)) as raft:
         raft.forget_cluster()
@@ -238,6 +261,6 @@ def move_empty_server(path: Path, cluster_id: str, member: KnownMember) -> None:
 
 
 def _read(path: Path) -> Stopped:
-    # Closing folds the write-ahead logs into the files, so that copies of these are whole.
+    # Closing merges each write-ahead log into its database, so that `put_back` needs only the databases of a copy.
     with closing(RaftDb(path / RAFT_DB)) as raft, closing(SerfDb(path / SERF_DB)) as serf:
         return Stopped(path, raft.load(), serf.load())

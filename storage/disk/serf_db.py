@@ -1,9 +1,12 @@
-"""serf.db: the identity of this server, and the members that it knew.
+"""serf.db holds the identity of this server, and the members that it knew. It is named after HashiCorp's Serf.
 
-Failed members are kept too: a server that was alone when it stopped must still find the others.
+The file has one row about this server, and one for each member. Each row has a checksum. Failed members are kept too,
+because a server that was alone when it stopped must still find the others.
 
-The file has one row about this server, and one for each member. Each row has a checksum. The messages below are those
-with which gossip asks the persistence actor to read and write the file.
+Gossip sends the messages below to the persistence actor, which calls `SerfDb`. A write has two halves, so that a thread
+can do the slow one: `prepare_write` runs the SQL statements, and returns a `Commit`, a function that ends the
+transaction and waits for the disk. The *log* in `fold_log` is SQLite's write-ahead log (WAL), and to *fold* it is to
+copy it into the database.
 """
 
 import sqlite3
@@ -50,24 +53,26 @@ class KnownMember(Struct, frozen=True):
 
 
 class SerfState(Struct, frozen=True):
-    """Everything serf.db holds: the row about this server, and the members."""
+    """Everything serf.db holds: the row about this server, with its fields in the columns' order, and the members."""
 
     id: str
-    """Random, and never changes, whatever the server's name and address."""
+    """The server's id. It is random, and stays the same if the server's name or address changes."""
     name: str = ""
     boot: int = 0
     """How often the server has started."""
     incarnation: int = 0
-    """Gossip's incarnation number.  It must never decrease, so it is written before it is used."""
+    """The number by which gossip orders the news about this server. The server raises it to refute a suspicion. It must
+    never decrease, so it is written before it is used."""
     clock: int = 0
-    """Gossip's Lamport clock: no time above this one was ever used."""
+    """An upper bound of the Lamport times that gossip has used, so that a restarted server uses none of them again."""
     cluster_id: str = ""
     left: bool = False
     """The server has left its cluster on purpose."""
     tags: dict[str, str] = field(default_factory=dict)
     """This server's tags, as others know them."""
     given_tags: dict[str, str] = field(default_factory=dict)
-    """The tags that it was given at its last start."""
+    """The --tag options of the last start. The next start compares its own with them, so that a tag which was changed
+    while the server ran stays, unless its option has changed too."""
     event_clock: int = 0
     """The highest Lamport time of a user event that was heard."""
     query_clock: int = 0
@@ -79,7 +84,10 @@ class SerfState(Struct, frozen=True):
 
 @message("serf.write", retry=False)
 class SerfWrite(Struct, frozen=True):
-    """What to change; None leaves a part as it is. An ask is answered by `SerfWritten` once it is on the disk."""
+    """What to change in serf.db. The fields are those of `SerfState`, and None leaves a field as it is.
+
+    A sender that waits for an answer gets `SerfWritten` once the write is on the disk.
+    """
 
     incarnation: int | None = None
     clock: int | None = None
@@ -91,18 +99,19 @@ class SerfWrite(Struct, frozen=True):
     tags: dict[str, str] | None = None
     given_tags: dict[str, str] | None = None
     upsert: list[KnownMember] = field(default_factory=list)
-    """Members to add or replace, by id; done before `remove`."""
+    """The members to add or replace, by id. That happens before the members in `remove` are deleted."""
     remove: list[str] = field(default_factory=list)
 
 
 _MONOTONIC_FIELDS = ("incarnation", "clock", "event_clock", "query_clock")
-"""The fields that never decrease."""
+"""The fields that never decrease. A write with a lower value leaves them as they are."""
 _REPLACED = ("cluster_id", "left", "name", "tags", "given_tags")
+"""The fields in which the last write wins."""
 
 
 def merged(*writes: SerfWrite) -> SerfWrite:
     """Merge a sequence of writes into one with the same effect."""
-    members: dict[str, KnownMember | None] = {}
+    members: dict[str, KnownMember | None] = {}  # None stands for a removed member.
     for write in writes:
         members |= {member.id: member for member in write.upsert}
         members |= dict.fromkeys(write.remove)
@@ -114,7 +123,7 @@ def merged(*writes: SerfWrite) -> SerfWrite:
 
 
 def _outcome(*writes: SerfState | SerfWrite) -> dict[str, Any]:
-    """The values that these writes leave in this server's row, by field."""
+    """The values that these writes leave in this server's row, by field. The present row may be given first."""
     outcome: dict[str, Any] = {}
     for write in writes:
         for name in (*_MONOTONIC_FIELDS, *_REPLACED):
@@ -126,7 +135,7 @@ def _outcome(*writes: SerfState | SerfWrite) -> dict[str, Any]:
 
 @message("serf.written")
 class SerfWritten(Struct, frozen=True):
-    """The answer to an asked write: on the disk, or not yet for the reason in `error` (it goes with the next one)."""
+    """The write is on the disk, unless there is an `error`. The persistence actor then keeps it, and tries it again."""
 
     error: str = ""
 
@@ -144,7 +153,7 @@ class SerfLoaded(Struct, frozen=True):
 
 
 class SerfDb:
-    """An open serf.db. Every method blocks until the disk has answered, but `prepare_…` leave that to a `Commit`."""
+    """An open serf.db. Its methods wait for the disk, except that `prepare_…` leave the waiting to a `Commit`."""
 
     def __init__(self, path: Path) -> None:
         """Open an existing file. Raises CorruptFile or StorageError."""
@@ -167,7 +176,7 @@ class SerfDb:
 
     def begin(self, name: str, app: str) -> None:
         """Count a start of the server, under this name and with this state machine."""
-        self._prepare(replace(self.me, boot=self.me.boot + 1, name=name, app=app), [], [])()
+        self._prepare(replace(self.me, boot=self.me.boot + 1, name=name, app=app), [], [])()  # This also commits.
 
     def load(self) -> SerfState:
         """Everything in the file. Raises CorruptFile when a record is damaged."""
@@ -177,31 +186,31 @@ class SerfDb:
     def write(self, write: SerfWrite) -> None:
         """One transaction, on the disk when this returns.
 
-        Raises WriteError (nothing kept) or SyncError (close and reopen).
+        After WriteError, nothing was stored. After SyncError, nobody knows what was, so close and reopen the file.
         """
         self.prepare_write(write)()
 
     def prepare_write(self, write: SerfWrite) -> Commit:
-        """`write` up to its commit."""
+        """The first half of `write`, which returns the commit."""
         return self._prepare(replace(self.me, **_outcome(self.me, write)), write.upsert, write.remove)
 
     def check_intact(self) -> None:
-        """Make sure that what was written is still on the disk. Raises as `RaftDb.check_intact`."""
+        """Check that the file was not removed or replaced, and count its free pages. Raises FileGone, or as `write`."""
         self._file.check_intact()
         self._space.count_free_pages()
 
     @property
     def fold_error(self) -> str:
-        """Why writes are refused until `fold_log` succeeds; "" if they are not."""
+        """Why the last `fold_log` has failed, or "". Writes are refused until one succeeds."""
         return self._file.fold_error
 
     @property
     def can_shrink(self) -> bool:
-        """Whether there is room to give back."""
+        """Whether there are free pages to give back to the disk."""
         return self._space.has_surplus
 
     def prepare_shrink(self) -> Commit:
-        """Release some free pages. Raises as `write`."""
+        """Give some free pages back to the disk. Returns the commit, and raises as `write`."""
         with self._file.preparation():
             self._space.give_back()
 
@@ -216,6 +225,7 @@ class SerfDb:
         self._file.close()
 
     def _prepare(self, me: SerfState, upsert: list[KnownMember], remove: list[str]) -> Commit:
+        """Run the statements of a write. `self.me` changes only once the returned commit has reached the disk."""
         with self._file.preparation():
             if me != self.me:
                 _put_self(self._file.connection, me)

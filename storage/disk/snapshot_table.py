@@ -1,8 +1,13 @@
-"""The snapshot's tables in raft.db: its description, its chunks, and what has arrived of a leader's snapshot.
+"""The three tables in raft.db that hold snapshots.
 
-The id of a chunk is (series << 20) + its number. Every snapshot gets a new series, so an unfinished snapshot never
-mixes with the current snapshot, whose series is in the description. Chunks of other series are garbage. They are
-deleted a few at a time, because deleting a large snapshot at once would block the server.
+    chunks     the *chunks*, or pieces, of all snapshots
+    snapshot   one row that describes the snapshot *in force*, which replaces the beginning of the log
+    arriving   one row that says how much of a leader's snapshot has arrived, so that a restart can resume the transfer
+
+Every snapshot gets a new number, its *series*, so the chunks of an unfinished snapshot never mix with those in force. A
+chunk's id, called its `place` below, is (series << 20) + its number. So each snapshot is one range of ids, and putting
+it in force changes only the row in `snapshot`. The chunks of a series that the caller no longer needs are *garbage*.
+They are deleted a few at a time, because deleting a large snapshot at once would block the server.
 """
 
 from __future__ import annotations
@@ -45,6 +50,7 @@ class SnapshotRow(Struct, frozen=True):
     term: int
     configuration: bytes
     chunks: int
+    """How many chunks it has."""
     size: int
     """The bytes of all chunks."""
 
@@ -62,7 +68,7 @@ class SnapshotSource(Struct, frozen=True):
 
 
 class StagedChunks(Struct, frozen=True):
-    """The chunks staged so far of an unfinished snapshot."""
+    """How much of an unfinished snapshot is stored: the number of its chunks so far, and their bytes."""
 
     series: int = 0
     """The series of its chunks, or 0 if there is no such snapshot."""
@@ -95,12 +101,14 @@ class SnapshotTable:
         if number >= CHUNKS_MAX:
             raise InvalidWriteError(f"a snapshot has at most {CHUNKS_MAX} chunks")
         place = (series << _SERIES_SHIFT) + number
+        # The checksum covers the id, so that a chunk in the wrong place counts as damaged. The 0 stands where a log
+        # entry has its term.
         self._connection.execute(
             "INSERT INTO chunks (id, crc, data) VALUES (?, ?, ?)", (place, data_checksum(place, 0, chunk), chunk)
         )
 
     def put_in_force(self, row: SnapshotRow) -> None:
-        """Make a fully staged snapshot the current one."""
+        """Put a snapshot in force, after all its chunks are stored."""
         fields = (row.series, row.index, row.term, row.configuration, row.chunks, row.size)
         self._connection.execute(
             "INSERT OR REPLACE INTO snapshot (one, series, idx, term, configuration, chunks, size, crc) "
@@ -109,11 +117,12 @@ class SnapshotTable:
         )
 
     def put_arriving(self, staging: StagedChunks) -> None:
-        """Keep how much of a leader's snapshot has arrived, so that a restart can go on; nothing without a source."""
+        """Record how much of a leader's snapshot has arrived. A staging without a source removes that record."""
         source = staging.source
         if source is None:
             self._connection.execute("DELETE FROM arriving")
             return
+        # The column `chunks` is the total from `source`, and `arrived` is how many of them are stored.
         fields = (staging.series, *astuple(source), staging.chunks, staging.size)
         self._connection.execute(
             "INSERT OR REPLACE INTO arriving (one, series, leader, idx, term, chunks, arrived, size, crc)"
@@ -132,7 +141,8 @@ class SnapshotTable:
             raise CorruptFile(self._path, "the description of the arriving snapshot does not match its checksum")
         series, *source, chunks, size, _ = found
         low = series << _SERIES_SHIFT
-        # The length of a blob is in its row's head: the chunks themselves are not read.
+        # Check the last id, the count and the size of the chunks that have arrived. SQLite stores the length of a blob
+        # in its row's header, so this does not read the chunks themselves.
         there = self._connection.execute(
             "SELECT max(id), count(*), sum(length(data)) FROM chunks WHERE id >= ? AND id < ?", (low, low + CHUNKS_MAX)
         ).fetchone()
@@ -146,7 +156,7 @@ class SnapshotTable:
         return 0 if row[0] is None else int(row[0]) >> _SERIES_SHIFT
 
     def collect_garbage(self, kept: set[int]) -> bool:
-        """Delete a few chunks of other series; returns whether there may be more."""
+        """Delete a few chunks of a series that is not in `kept`, and return whether there may be more garbage."""
         garbage = self._garbage_series(kept)
         if garbage is None:
             return False
@@ -158,7 +168,8 @@ class SnapshotTable:
         return True
 
     def _garbage_series(self, kept: set[int]) -> int | None:
-        # One index look-up a series: the table is never walked.
+        """The lowest series that has chunks and is not in `kept`, or None."""
+        # This jumps from one series to the next with a look-up in the index, so it never walks through the chunks.
         place = 0
         while True:
             row = self._connection.execute("SELECT min(id) FROM chunks WHERE id >= ?", (place,)).fetchone()
@@ -181,7 +192,7 @@ class SnapshotTable:
         return chunk
 
     def scan(self, row: SnapshotRow) -> Iterator[str]:
-        """The error of each chunk of a snapshot ("" for none), then one of all of them, if there is one."""
+        """Yield the error of each chunk of a snapshot, or "". Another error follows if their count or size is wrong."""
         low = row.series << _SERIES_SHIFT
         span = (low, low + CHUNKS_MAX)
         count = size = 0

@@ -11,7 +11,7 @@ from pydantic import Field
 
 from quorate.replicated.encoding import values
 from quorate.testing import MemoryClient, check_shape
-from tests.unit.quorate.replicated.encoding.test_whole_rows import OneRow
+from tests.unit.quorate.replicated.encoding.harness import OneRow
 from tests.unit.quorate.replicated.sites import site_of
 
 ANN = {"name": "ann"}

@@ -1,6 +1,5 @@
 """A written row has all its fields, and a row that is only read is not written."""
 
-import json
 import secrets
 from dataclasses import dataclass, field, make_dataclass
 from typing import Annotated, Any, NamedTuple
@@ -11,28 +10,9 @@ import msgspec
 import pydantic
 import pytest
 
-from quorate import change_rows
 from quorate.testing import MemoryClient
-from tests.unit.quorate.replicated.sites import put, site_of
-
-KEY = "replicated/site/default/users/a"
-
-
-class OneRow:
-    """A table with one stored row."""
-
-    def __init__(self, client, kind, tree):
-        self._kv, self.site = client.kv, site_of(kind, str).on(client)
-        client.kv.put(KEY, json.dumps(tree, separators=(",", ":")))
-
-    def stored(self):
-        return json.loads(self._kv.list(KEY).items[0].value)
-
-    def edit(self, function):
-        return self.site.change(lambda site: function(site.users["a"]))
-
-    def backfill(self, change=None):
-        change_rows(self.site, type(self.site).users, change, name="backfill")
+from tests.unit.quorate.replicated.encoding.harness import OneRow
+from tests.unit.quorate.replicated.sites import put
 
 
 @pytest.fixture

@@ -1,0 +1,25 @@
+"""What the tests of stored rows share."""
+
+import json
+
+from quorate import change_rows
+from tests.unit.quorate.replicated.sites import site_of
+
+KEY = "replicated/site/default/users/a"
+
+
+class OneRow:
+    """A table with one stored row."""
+
+    def __init__(self, client, kind, tree):
+        self._kv, self.site = client.kv, site_of(kind, str).on(client)
+        client.kv.put(KEY, json.dumps(tree, separators=(",", ":")))
+
+    def stored(self):
+        return json.loads(self._kv.list(KEY).items[0].value)
+
+    def edit(self, function):
+        return self.site.change(lambda site: function(site.users["a"]))
+
+    def backfill(self, change=None):
+        change_rows(self.site, type(self.site).users, change, name="backfill")

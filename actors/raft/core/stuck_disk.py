@@ -36,7 +36,7 @@ class StuckDisk:
         self._leader = leader
         self._stuck_s = STUCK_TIMEOUTS * state.timing.election_max_s
         self.moved_at = state.now
-        """When the disk last finished a write, or got one while it had none. The core and turn.py set it."""
+        """When the disk last finished a write, or got one while it had none. The core and the turn set it."""
         self._watched = 0, 0
         """This leader's term, and the index of the first entry that its disk lacked at the last tick."""
         self._watched_from = 0.0

@@ -125,7 +125,7 @@ class Keyspace:
     """Whether it is at level 6 or above, where snapshots hold pages and indexes."""
     reserved_ms: ReservedMs | None = field(default=None, eq=False)
     """A function that says for how much longer a call has reserved a queue, which holds back returning items meanwhile.
-    It is None below level 5. The store sets it, because this folder must not import tables/reservations.py."""
+    It is None below level 5. The store sets it, because this folder must not import storage/kv/tables/."""
     value_bytes_max: int = OLD_VALUE_BYTES_MAX
     """The size limit of a value at the cluster's level."""
     sweeps: list[PendingDelete] = field(factory=list)

@@ -4,7 +4,11 @@ This file only tells which of the three it was given, and prints the result. The
 storage/disk/data_check.py, storage/backup/file_format.py and storage/backup/inspection.py.
 
 A *target* is the folder or bucket of --backup-to. It holds whole backups, the *segments* of the log of changes, and the
-ownership lease, which also records how far the cluster has shipped its changes.
+ownership lease. The lease names the latest backup and the last segment, which is the only way to notice that those are
+missing.
+
+Damage gives the exit code 1, as any QuorateError does. Whatever prevents the check is raised as `CannotCheckError`, so
+that a script can tell the two apart.
 """
 
 from __future__ import annotations
@@ -105,10 +109,12 @@ def _is_target(folder: Path) -> bool:
     """Whether a folder holds a target's files, and not a server's databases."""
     if any(os.path.exists(folder / name) for name in (RAFT_DB, SERF_DB)):
         return False
+    # The patterns match the lease, a backup, and a segment, whose name begins with a number that is padded with zeros.
     return any(any(folder.glob(pattern)) for pattern in (LEASE_NAME, "quorate-*.backup", f"{FOLDER}/000*"))
 
 
 def _check_target(target: Target, form: str) -> None:
+    # The lease is read first, or a running cluster could name a file in it that is newer than our listing.
     lease = lease_at(target)
     # This is a finding if the lease names a backup that is no longer at the target.
     gone = why_latest_is_gone(lease, backups_at(target))
@@ -120,6 +126,7 @@ def _check_target(target: Target, form: str) -> None:
     if form == "json":
         say_json({"target": str(target), **to_builtins(result)}, indent=2)
     else:
+        # A finding is damage, a span is a stretch of time that can be restored, and a note is only for information.
         sound = f"{target} is sound: {counted(result.backups, 'backup')}, {counted(result.segments, 'segment')}"
         for line in (*(result.findings or [sound]), *map(_span_text, result.spans), *result.notes):
             say(escaped(line))
@@ -140,7 +147,8 @@ def _check_backup(
 ) -> None:
     """Read a whole backup file, and print the result.
 
-    home: where the file lies, and with it the keys that `key` has replaced.
+    opened: opens or downloads the file. It is a function, so that its errors are handled here too.
+    home: the folder or bucket in which the file lies. If `key` does not fit, we look there for an older key that does.
     """
     from commands.backups.backup import report_of, summary, warn_of_flags
 
@@ -152,6 +160,7 @@ def _check_backup(
             backup = BackupReader(decrypted(file, name, key, home), name)
             backup.check()
     except NoBackupError as error:
+        # This is not a backup at all. The error for a damaged backup passes through, and gives the exit code 1.
         raise CannotCheckError(str(error)) from None
     except OSError as error:
         raise CannotCheckError(f"cannot read {name}: {error.strerror or error}") from None

@@ -1,6 +1,12 @@
 """The command `cluster`: a whole cluster on this machine, for trying things out and for tests.
 
-What the servers are and how they are started is in local_cluster.py.
+The cluster's folder has a *record* of its settings and its servers, and their data and logs. `LocalCluster`
+(local_cluster.py) keeps that record, and starts and signals the processes. A command that starts or signals servers
+holds the folder's lock (`locked`), and the others only `read` the record. A server's `state` is that of its process:
+"running", "paused" or "stopped".
+
+After the commands, this file has the table of `status`, and the wait with which `up` ends. `partition` and `heal` need
+no firewall, because the servers of a local cluster drop messages themselves when they are asked to.
 """
 
 from __future__ import annotations
@@ -93,6 +99,7 @@ def up(count: int | None, folder: Path, timeout: float, form: str, key: Path | N
     run after the command has exited. Run the command again to restart servers that were killed, or give a larger COUNT
     to add servers. Options that you leave out keep the values that they had before.
     """
+    # `chosen` has the options that the record remembers. One that was left out is None, and keeps its earlier value.
     given = {name: value for name, value in chosen.items() if value is not None}
     if key is not None:
         given["key"] = str(key.resolve())
@@ -168,7 +175,8 @@ def partition(servers: str, one_way: bool, folder: Path) -> None:
         raise click.BadParameter(f"{servers!r} does not name two sides: write A,B, or A,B+C", param_hint="A,B")
     for first in sides[0]:
         for second in sides[1]:
-            # Each end drops frames by itself: those it would send, and those that still reach it.
+            # The first server drops what it would send, and the second what still reaches it. Unless the cut is
+            # one-way, they do the same for the other direction.
             _set_fault(local, first, "fault.cut", {"address": second.address, "inbound": not one_way, "outbound": True})
             _set_fault(local, second, "fault.cut", {"address": first.address, "inbound": True, "outbound": not one_way})
     arrow = "->" if one_way else "<->"
@@ -194,6 +202,7 @@ def heal(folder: Path) -> None:
 
 
 def _signal(folder: Path, server: str, number: signal.Signals, done: str) -> None:
+    """Send a signal to a server, and report that with the verb `done`."""
     with LocalCluster(folder).locked() as local:
         chosen = _server(local, server)
         if number == signal.SIGKILL:
@@ -295,6 +304,7 @@ def rows(local: LocalCluster, reader: StatusReader) -> list[dict[str, Any]]:
 
 def cluster_view(found: Iterable[Mapping[str, Any]]) -> str:
     """The rows as a table."""
+    # `columns` fills each column from the field with the name of its heading.
     servers = [{**row, "server": row["index"], "console": row["monitor_port"]} for row in found]
     etcd = ["ETCD"] if any("etcd" in row for row in servers) else []
     return columns(("SERVER", "NAME", "ADDRESS", "HTTP", *etcd, "CONSOLE", "PID", "STATE", "ROLE", "TERM"), servers)
@@ -325,12 +335,14 @@ def wait_until_ready(local: LocalCluster, reader: StatusReader, voters: int, tim
             time.sleep(READY_POLL_S)
     finally:
         if shown and is_terminal(err=True):
+            # This erases the last "waiting" line.
             draw("\r\x1b[K", err=True)
 
 
 def _status(local: LocalCluster, reader: StatusReader, server: LocalServer) -> Mapping[str, Any] | None:
     """The answer of a server.  Raises for a problem that does not go away by waiting."""
     if server.state == "stopped":
+        # The log also has earlier runs. `log_from` is where the output of this run begins.
         log = last_lines(local.log(server), server.log_from)
         raise LocalClusterError(f"{server.name} exited; its log says:\n{log}")
     status = reader.read(server)
@@ -352,6 +364,7 @@ def why_not_ready(statuses: Sequence[Mapping[str, Any] | None], voters: int) -> 
     answers = [status for status in statuses if status is not None]
     if len(answers) < count:
         return f"{len(answers)} of {counted(count, 'server')} answer"
+    # The first server of each cluster id. The list is reversed because a dict keeps the last value for a key.
     clusters = {status["cluster_id"]: status["node"] for status in reversed(answers)}
     if len(clusters) > 1:
         return _why_apart(clusters)

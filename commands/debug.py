@@ -2,6 +2,10 @@
 
 The archive holds no secrets: keys and values of the store are not asked for, key files and tokens are not read, and the
 commands of event handlers, whose arguments may be secret, are removed from all texts.
+
+The server at --address is asked first, and then each member that it knows. The archive has a folder for each server,
+with a file for each of `OPERATIONS`, its log, and errors.json, which says what is missing and why. In the code, `parts`
+are the files of one server by name, and `answers` has the parts of all servers by folder.
 """
 
 from __future__ import annotations
@@ -65,8 +69,9 @@ def bundle(remote: Remote, file: str) -> None:
     cluster's keys, values, tokens or key files. If a server does not answer, the archive records why.
     """
     answers: dict[str, dict[str, Any]] = {}
+    # `_ask` would only record a bad key file as a failed connection, so we let that error surface first.
     with remote.client():
-        pass  # raises if the key file cannot be used
+        pass
     reached = _ask(remote, remote.address, remote.timeout_s)
     status = reached.get("status.json")
     if not isinstance(status, dict):
@@ -89,6 +94,7 @@ def _ask_member(remote: Remote, member: dict[str, Any]) -> dict[str, Any]:
     """The answers of a member, unless another server has its address now."""
     parts = _ask(remote, member["address"], ANSWER_TIMEOUT_S)
     status = parts.get("status.json")
+    # A server that has not answered keeps its parts too, because they say why.
     if not isinstance(status, dict) or status["id"] == member["id"]:
         return parts
     return {"errors.json": {"connection": f"{status['node']} ({status['id']}) lives at {member['address']} now"}}
@@ -111,11 +117,13 @@ def _ask(remote: Remote, address: str, timeout_s: float) -> dict[str, Any]:
             else:
                 parts["log.jsonl"] = list(_log(client))
     except QuorateError as error:
+        # Either opening the client has failed, before there were any parts, or reading the log has.
         errors["log" if parts else "connection"] = str(error)
     return {**parts, "errors.json": errors}
 
 
 def _log(client: Any) -> Iterator[dict[str, Any]]:
+    """The log lines that a server has in memory. The pages are limited, because a busy server keeps adding lines."""
     cursor = ""
     for _ in range(LOG_PAGES_MAX):
         page = client.call("monitor", {"level": "info", "cursor": cursor, "wait_s": 0.0})
@@ -164,16 +172,19 @@ def _text(name: str, value: Any) -> str:
 def _take_handler_commands(answers: dict[str, dict[str, Any]]) -> list[str]:
     """Remove the event handlers' commands from the `info` answers, and return them for redaction in the other texts.
 
-    They are escaped as in JSON. The longest comes first, because one command may be part of another.
+    They are escaped as in JSON, because they are searched for in the finished JSON texts. The longest comes first,
+    because one command may be part of another.
     """
     found: set[str] = set()
     for parts in answers.values():
         handlers = parts.get("info.json", {}).get("event_handlers", {})
         for handler in listed_handlers(handlers.pop("commands", "")):
+            # A handler is COMMAND or FILTER=COMMAND, and the filter is no secret.
             _, equals, command = handler.partition("=")
             found.add(json.dumps(command if equals else handler, ensure_ascii=False)[1:-1])
     return sorted(found, key=len, reverse=True)
 
 
 def _folder(name: str, server_id: str) -> str:
+    """The name of a server's folder. Any character that could be unsafe in a path is replaced."""
     return f"{re.sub('[^A-Za-z0-9_.-]', '_', name)[:64]}-{server_id[:8]}"

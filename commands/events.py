@@ -1,8 +1,15 @@
 """The commands `event`, `query` and `reachability`: messages to all members, and their answers.
 
 They follow Serf's commands of the same names. The messages travel by gossip and not through Raft, so they need no
-quorum. A query goes through one server: "query.send" starts it, and "query.follow" streams the members'
-acknowledgements and responses until the query's time is over or all have replied.
+quorum.
+
+A query goes through one server. "query.send" starts it, and its answer (`asked`) has the query's id, its timeout, and
+the members that are `expected` to reply. "query.follow" then streams the *replies*, which have three types:
+
+- "ack" says that a member has received the query.
+- "answer" has the response of a member's event handler, or an `error`.
+- "done" comes last, when all have replied or the time is over. Its `missing` names the members that did not
+  acknowledge.
 """
 
 from __future__ import annotations
@@ -125,6 +132,7 @@ def query(
     The command exits when all members have replied, or after --timeout. By default, it waits as long as gossip
     needs to reach all members. That takes 0.8 s to 10 s, depending on the profile and the size of the cluster.
     """
+    # Here --timeout is the time that the members get. The requests to our own server have their own, longer limit.
     wanted = {
         "name": name,
         "payload": payload.encode(),
@@ -169,6 +177,7 @@ def reachability(remote: Remote, verbose: bool) -> None:
     took_s = time.monotonic() - began
     report: dict[str, Any] = _report(asked, replies) | {"took_s": round(took_s, 3), "last_ack_s": round(last_s, 3)}
     if not is_table:
+        # The format is JSON here, so the function for a table is never called.
         remote.show(report, str)
     elif verbose:
         say(f"Query time: {took_s:.2f} sec, time to last response: {last_s:.2f} sec")
@@ -190,7 +199,7 @@ def _asked_timeout_s(remote: Remote) -> float:
 
 
 def _with_usual_timeout(remote: Remote) -> Remote:
-    """The server, with enough time for its own answers, also when --timeout leaves the members little."""
+    """The same server with at least the default timeout, so that a short --timeout limits only the members."""
     return replace(remote, timeout_s=max(remote.timeout_s, DEFAULT_TIMEOUT_S))
 
 
@@ -203,6 +212,7 @@ def _replies(remote: Remote, asked: Mapping[str, Any]) -> Iterator[dict[str, Any
 
 
 def _report(asked: Mapping[str, Any], replies: list[dict[str, Any]]) -> dict[str, Any]:
+    """The result of a query for --format json. The last of the `replies` is the one of type "done"."""
     return {
         "timeout_s": asked["timeout_s"],
         "expected": asked["expected"],
@@ -224,6 +234,7 @@ def _clock(time_text: str) -> str:
 
 
 def _event_line(row: Mapping[str, Any]) -> str:
+    """The line for an event about a member, or else for a user event or a query. Only a query says who it is from."""
     clock = _clock(row["time"])
     if "member" in row:
         member = row["member"]
@@ -236,10 +247,14 @@ def _event_line(row: Mapping[str, Any]) -> str:
 
 
 def _show(replies: Iterator[dict[str, Any]], of_expected: str) -> None:
-    """Print the lines that Serf prints.  of_expected: "" if no acknowledgements were asked for."""
+    """Print the replies and their totals, as Serf does.
+
+    of_expected: the end of the line "Total Acks: 2 of 3", or "" to leave that line out.
+    """
     counts = {"ack": 0, "answer": 0}
     for reply in replies:
         if reply["type"] in counts:
+            # An answer with an error is printed, but not counted.
             counts[reply["type"]] += not reply.get("error")
             say(_reply_line(reply))
     if of_expected:

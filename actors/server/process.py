@@ -1,10 +1,12 @@
 """One server as a process: the main loop of the commands `start`, `run` and `hosted`.
 
-`ServerProcess.serve` starts a `Node`, reloads its files on SIGUSR1, keeps systemd informed, and returns the exit code
-once the server has stopped. The function `run` does that for the command `start`.
+This file has three parts:
 
-The first half of the file makes the banner that `start` prints. Its last line, "one more", is a command that starts a
-second server of the same cluster on this machine, with free ports and with the options that the two have to share.
+1. `banner` makes the lines that `start` prints. The last one, "one more", is a command that starts a second server of
+   the same cluster on this machine, with free ports and with the options that the two have to share.
+2. `ServerProcess.serve` starts a `Node`, reloads its files on SIGUSR1, keeps systemd informed, and returns the exit
+   code once the server has stopped. The commands `run` and `hosted` have their subclass in quorate/hosting/server.py.
+3. `_Standalone` is the subclass for the command `start`. Despite its name, the function `run` here serves that command.
 """
 
 from __future__ import annotations
@@ -66,8 +68,11 @@ def banner(config: NodeConfig, identity: Identity, remembered: Collection[str] =
     if config.monitor_port:
         lines.append(f"console   127.0.0.1:{config.monitor_port}")
     if config.fault_hooks:
-        # A server of a local cluster, to which `cluster up` adds others.
+        # `cluster up` starts its servers with fault hooks. It adds further servers itself, so the advice below is of no
+        # use.
         return "\n".join(lines)
+    # These lines say who has access: "open" is for anyone, "private" for the server's user, and "closed" for callers
+    # with a credential. A probe is a platform's health check.
     lines += [f"open      {line}" for line in unprotected(config)]
     if port_access(config) is PortAccess.OWN_USER:
         lines.append("private   to this user and root; other users need a key or a token")
@@ -84,7 +89,9 @@ def _second_start(config: NodeConfig, identity: Identity, remembered: Collection
     port = second_port(config, ports_at(host, remembered))
     bind = format_address(host, port)
     options = "".join([*_protecting_options(config, newer_key), *_shared_options(config)])
-    if config.auto_recover and config.bootstrap_expect:  # It cannot act without the settings of founders.
+    # --auto-recover works only on a server that could found a new cluster, which takes --bootstrap-expect and the same
+    # peers.
+    if config.auto_recover and config.bootstrap_expect:
         options += f" --bootstrap-expect {config.bootstrap_expect}"
         options += "".join(f" --peer {quote(peer)}" for peer in config.peers if peer != identity.address)
     if config.etcd:
@@ -98,7 +105,8 @@ def _with_unit(name: str, value: object) -> str:
     if name in ("quota", "history_size"):
         return f"{value}B"
     if name in ("dead_server_timeout", "compact_after", "history_age", "backup_every", "backup_retain"):
-        # Four decimals are written, because the option would refuse 1.500s as a possible 1,500 s.
+        # The option refuses three decimals, because some languages write 1,500 as 1.500. So this writes four: 1.5
+        # becomes "1.5000s", 60.0 becomes "60s", and infinity becomes "inf".
         return f"{value:.4f}s".replace(".0000", "").replace("infs", "inf")
     return str(value)
 
@@ -131,6 +139,7 @@ def _protecting_options(config: NodeConfig, newer_key: str) -> Iterator[str]:
             yield f" --{name.replace('_', '-')} {quote(str(path))}"
     if config.http == "off":
         yield " --http off"
+    # `closed` has three values. None is the default and needs no option, and True is handled below.
     if config.closed is False:
         yield " --no-closed"
     for name in ("tls_client_names", "secure", "closed", "insecure", "insecure_port", "insecure_http"):
@@ -141,7 +150,9 @@ def _protecting_options(config: NodeConfig, newer_key: str) -> Iterator[str]:
 def _second_etcd(config: NodeConfig, port: int) -> Address:
     """The address for etcd's API of a second server whose own port is `port`.
 
-    If that port is 10 above this server's, etcd's port is 10 above this server's too, or a free port near that.
+    The first choice keeps the distance between the two servers: if `port` is 10 above this server's port, it is 10
+    above this server's port for etcd. If that is taken, the ports above it are tried, and then those below this
+    server's port for etcd. If none is free, the first choice is returned anyway.
     """
     own = parse_address(config.etcd)
     first = own.port + port - parse_address(config.advertised).port
@@ -156,7 +167,7 @@ def _is_free(port: int) -> bool:
 
 
 def ports_at(host: str, addresses: Iterable[str]) -> set[int]:
-    """The ports of the addresses with this host, and the next ones, which are for HTTP."""
+    """The ports of the addresses with this host, each with the port after it, which that server uses for HTTP."""
     here = [address.port for address in map(parse_address, addresses) if address.host == host]
     return {port + offset for port in here for offset in (0, HTTP_PORT_OFFSET)}
 
@@ -164,8 +175,10 @@ def ports_at(host: str, addresses: Iterable[str]) -> set[int]:
 def second_port(config: NodeConfig, members: Collection[int] = (), is_free: Callable[[int], bool] = _is_free) -> int:
     """A port for one more server on this machine: it is free, and so is the next one, which is for HTTP.
 
-    members: ports of members, which may be down at present.
-    If PORTS_TRIED_MAX ports are taken, the result is only none of this server's and of the members'.
+    The search goes up from this server's port in steps of `PORT_STEP`, and then down as far as the privileged ports. If
+    the first `PORTS_TRIED_MAX` candidates are all taken, the first one is returned anyway.
+
+    members: the ports of other members. They are avoided even if they are free, because a member may be down.
     """
     own = parse_address(config.advertised).port
     used = {own, parse_address(config.bind).port, *members}
@@ -186,7 +199,10 @@ Chore = Coroutine[None, None, None]
 
 
 class ServerProcess(ABC):
-    """Starts a server, reloads it at SIGUSR1, and stops it.  A subclass says what stops it, and whom it tells."""
+    """Starts a server, reloads it at SIGUSR1, and stops it. A subclass says what stops it, and whom it tells.
+
+    reload_settings: is called first at each reload. The node then reloads its tokens and certificates.
+    """
 
     def __init__(self, config: NodeConfig, reload_settings: Callable[[], None], systemd: Systemd) -> None:
         self.node = Node(config)
@@ -202,7 +218,8 @@ class ServerProcess(ABC):
         node, loop = self.node, asyncio.get_running_loop()
         raise_open_files()
         loop.add_signal_handler(signal.SIGUSR1, self._wants_reload.set)
-        # Before the start, since other servers know of this one before its start has ended.
+        # A stop signal must be handled from now on. Other servers learn of this one in the middle of its start, so it
+        # needs an orderly stop even if the signal comes then.
         self.listen_for_stop(loop)
         try:
             await node.start()
@@ -220,6 +237,7 @@ class ServerProcess(ABC):
                 task.cancel()
             self.announce_stop()
             stop_code = await node.stop()
+        # The first code says why the server has ended, such as giving up. It outranks a missing final backup.
         return code or stop_code
 
     @abstractmethod
@@ -239,6 +257,7 @@ class ServerProcess(ABC):
         return [self._systemd.feed_watchdog(), self._systemd.report(self.node.health), self._reload_when_asked()]
 
     async def _reload_when_asked(self) -> None:
+        # `wait` always returns True. Signals that come during a reload lead to just one further reload.
         while await self._wants_reload.wait():
             self._wants_reload.clear()
             with self._systemd.reloading():
@@ -263,7 +282,8 @@ async def run(
 ) -> int:
     """Run one server until it is stopped (SIGINT, SIGTERM, SIGHUP), has left, or gives up; returns the exit code.
 
-    SIGUSR1 reloads.  So does SIGHUP under systemd, where no terminal can end.
+    SIGUSR1 reloads the server. Under systemd, SIGHUP reloads it too instead of stopping it, because there is no
+    terminal that could hang up.
     Raises QuorateError when it cannot start.
     """
     with closing(Systemd()) as systemd:
@@ -282,6 +302,7 @@ class _Standalone(ServerProcess):
     def listen_for_stop(self, loop: asyncio.AbstractEventLoop) -> None:
         for number in _stop_signals():
             loop.add_signal_handler(number, self._on_stop_signal, number)
+        # Under systemd, this replaces the handler for SIGHUP that the loop above has set.
         if self._systemd.address:
             loop.add_signal_handler(signal.SIGHUP, self._wants_reload.set)
 
@@ -294,14 +315,16 @@ class _Standalone(ServerProcess):
         node = self.node
         text = banner(node.config, node.identity, node.remembered, node.newer_key)
         lines = _as_json_log(text) if node.config.log_format == "json" else text
-        print(f"{lines}\n", end="", flush=True)  # One write, so that no line of the log comes before its end.
+        # The newline is part of the text, so that this is a single write, and no log line can land in the banner's last
+        # line.
+        print(f"{lines}\n", end="", flush=True)
 
     def announce_stop(self) -> None:
         self._systemd.notify("STOPPING=1", "STATUS=")
 
 
 def _stop_signals() -> list[signal.Signals]:
-    """The signals that stop a server.  The end of its terminal does, too, unless it was started by `nohup`."""
+    """The signals that stop a server. SIGHUP, from a closed terminal, is one of them unless `nohup` has it ignored."""
     ends = [signal.SIGINT, signal.SIGTERM]
     return ends if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN else [*ends, signal.SIGHUP]
 

@@ -1,4 +1,9 @@
-"""What a server tells systemd, as sd_notify(3) describes it: that it serves, lives, reloads or stops."""
+"""What a server tells systemd, as sd_notify(3) describes it: that it is ready, alive, reloading or stopping.
+
+Each message is a datagram to the socket that systemd names in NOTIFY_SOCKET. Without that variable, nothing is sent. A
+server is *ready* once all its health checks have passed. It stays ready for systemd, so later failures of those checks
+only change the line in `systemctl status`.
+"""
 
 from __future__ import annotations
 
@@ -25,14 +30,19 @@ class Systemd:
     """The service manager of this process.  Without one, nothing is sent."""
 
     def __init__(self) -> None:
-        # The variables are removed, or an event handler would take them for its own.
+        # The variables are removed, because the programs that --event-handler starts would inherit them, and could then
+        # notify systemd in the server's name.
         address, usec, pid = (os.environ.pop(name, "") for name in ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID"))
+        # systemd writes "@" for the zero byte with which the name of an abstract socket begins.
         self.address = "\0" + address[1:] if address.startswith("@") else address
         self._watchdog_s = int(usec) / 1e6 if usec.isdecimal() and pid in ("", str(os.getpid())) else 0.0
+        """How long systemd waits for a ping before it kills the server. It is 0 if there is no watchdog, or if the
+        watchdog is meant for another process."""
         self._is_ready = False
+        """Whether READY=1 was ever sent."""
         self._told = ""
         """The last status that was sent, so that only changes are sent."""
-        # Made now: a server that has run out of file descriptors must not look hung.
+        # The socket is made now, because a server that has run out of file descriptors must still ping the watchdog.
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         self._socket.setblocking(False)
 
@@ -52,7 +62,11 @@ class Systemd:
         return True
 
     async def feed_watchdog(self) -> None:
-        """Ping the watchdog while the event loop runs.  Health is ignored: a restart brings no quorum back."""
+        """Ping the watchdog while the event loop runs.
+
+        An unhealthy server pings too, because a restart would not bring a lost quorum back. There are four pings in
+        each period, so that a late or lost one does no harm.
+        """
         while self._watchdog_s:
             self.notify("WATCHDOG=1")
             await asyncio.sleep(self._watchdog_s / 4)
@@ -71,8 +85,13 @@ class Systemd:
 
     @contextmanager
     def reloading(self) -> Iterator[None]:
-        """Announce a reload and its end.  The end is READY=1, so a server that is not ready yet says nothing."""
+        """Announce a reload and its end.
+
+        systemd takes READY=1 for the end of a reload. So a server that is not ready yet announces neither, or it would
+        be taken for ready.
+        """
         is_told = self._is_ready and self.notify("RELOADING=1", f"MONOTONIC_USEC={time.monotonic_ns() // 1000}")
         yield
         if is_told and not self.notify("READY=1"):
-            self._told = ""  # `report` tries again.
+            # `report` now takes the status for new, and so sends READY=1 again if the server is healthy.
+            self._told = ""

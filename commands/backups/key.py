@@ -1,7 +1,10 @@
-"""The option --backup-key of `backup`, `restore` and `check`.
+"""The option --backup-key of `backup`, `restore`, `check` and `export`.
 
 `with_key` wraps a folder or a bucket, so that its files are encrypted and decrypted on their way. `decrypted` opens a
-single file. With a key, a file that is not encrypted is suspect, because anyone could have written it.
+single file. If you give a key, a *plain* (unencrypted) file is suspect, because anyone could have written it.
+
+An encrypted file begins with the fingerprint of its key. When a key is replaced, the target keeps the old one in a form
+that only the new one opens, so the latest key is enough for older backups too.
 """
 
 from __future__ import annotations
@@ -59,7 +62,10 @@ def backup_key_file() -> Path | None:
 
 
 def with_key(target: Target, key: BackupKey | None, *, takes_plain: bool = True) -> EncryptedTarget:
-    """The target as a command sees it. It warns of the first plain file that is read, or refuses that file."""
+    """Wrap a target, so that it encrypts and decrypts with the key.
+
+    If there is a key, the first plain file that is read draws a warning. Without `takes_plain`, it is refused instead.
+    """
     has_warned = False
 
     def on_plain(place: str) -> None:
@@ -77,9 +83,13 @@ def with_key(target: Target, key: BackupKey | None, *, takes_plain: bool = True)
 
 
 def decrypted(file: BinaryIO, shown: str, key: BackupKey | None, home: Target | None = None) -> BinaryIO:
-    """The content of a file that the user has named, so it may have been renamed. It may not be seekable.
+    """The decrypted content of a file, or the content itself if the file is plain. The result may not be seekable.
 
-    home: where the file lies, and with it the keys that `key` has replaced.
+    The user has named this file and may have renamed it, so its name is not checked against the one it was encrypted
+    under.
+
+    shown: the file's name for messages.
+    home: the folder or bucket in which the file lies. If `key` does not fit, we look there for an older key that does.
     """
     head = file.read(HEAD_BYTES)
     if not (fingerprint := fingerprint_in(head)):
@@ -90,6 +100,7 @@ def decrypted(file: BinaryIO, shown: str, key: BackupKey | None, home: Target | 
             return as_file(chain([head], iter(lambda: file.read(PIECE_BYTES), b"")))
         file.seek(file.tell() - len(head))
         return file
+    # `key` may have replaced the key of this file. If the search fails, the error below names the key that is needed.
     fitting = key if key and key.fingerprint == fingerprint else None
     if key and home and not fitting:
         with suppress(TargetError):

@@ -1,4 +1,12 @@
-"""Opens the backup that a command's FILE, folder or URL means."""
+"""Opens the backup that a command's FILE, folder or URL means.
+
+- A folder or a bucket is a *target*. It holds whole backups and a log of the changes since, from which `state_at` finds
+  or rebuilds the wanted state.
+- A URL that ends in .backup is one file in a bucket, which is downloaded.
+- Anything else is a local file, or - for stdin.
+
+Callers read a backup several times, so whatever cannot be rewound is first copied to a temporary file.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +44,8 @@ def backup_at(
     """Yield the name of the backup that is meant, and its content as a decrypted file that can be read several times.
 
     at: the time whose state is wanted from a folder or a bucket; None for the latest.
-    saved: the cluster's answer when it was asked to ship its writes there, if this backup is to overwrite them.
+    saved: is given if a restore will overwrite the cluster that backs up to this target. It is that cluster's answer
+    when it was asked to upload its latest writes. If the upload has failed, a state that needs those writes is refused.
     takes_plain: whether an unencrypted file in a folder or a bucket is accepted although there is a key.
     """
     with ExitStack() as opened:
@@ -45,8 +54,8 @@ def backup_at(
             name, file = opened.enter_context(state_at(target, at, saved))
             path = os.path.join(location, name) if isinstance(location, str) else f"{target}/{name}"
             is_plain_file = isinstance(location, str) and not key
-            # `state_at` gives a file if it has fetched the state. Otherwise we read the backup in place, or download
-            # it.
+            # `state_at` gives a file if it has fetched the state. Otherwise the state is the backup `name`. We read
+            # that in place if it is local and needs no key, and otherwise download it, which also decrypts it.
             yield path, file or opened.enter_context(_read(path, None) if is_plain_file else downloaded(target, name))
         elif at is not None:
             raise click.UsageError("--at needs the folder or the URL that the servers back up to, not a single file")
@@ -67,6 +76,7 @@ def _read(name: str, key: BackupKey | None) -> Iterator[BinaryIO]:
         try:
             file = sys.stdin.buffer if name == STDIO else opened.enter_context(open(name, "rb"))
             file = decrypted(file, shown_file(name), key, FolderTarget(Path(name).parent))
+            # Even if stdin can seek, the backup need not begin at its position 0.
             if not file.seekable() or name == STDIO:
                 file = opened.enter_context(_copied(file))
         except OSError as error:

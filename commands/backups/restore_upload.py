@@ -1,12 +1,14 @@
-"""Sending a backup through the log: it goes in parts, and one entry commits it.
+"""The connection over which `restore` sends a backup, and saves the cluster's state before and after.
 
-Every step may be sent again (storage/backup/staging.py), so the command goes on at another server when one fails.
+An *atomic* restore goes through Raft's log as an *upload*, which the servers collect beside their state until one entry
+commits it. The caller opens `uploading`, and within it calls `send_parts`, `build_indexes` and `commit`. Every step may
+be sent twice without harm, so the command goes on at another server when one fails. A restore in *batches* uses
+ordinary writes instead, and needs only the shipping below.
 
-An upload is begun, gets its parts, has its indexes built in further steps, and is then committed or aborted.
-
-`ClusterConnection` also has the cluster *ship* its writes to its backup target around a restore. Shipping before lets
-the user undo the restore, and we print the command for that. Shipping afterwards saves the restored state. An atomic
-restore leaves a gap in the target's log, so its result is safe only when a new whole backup has been made.
+A cluster with --backup-to *ships* (uploads) its writes to a log at its backup target. `ClusterConnection` has it do so
+around a restore. Shipping before lets the user undo the restore, and we print the command for that. Shipping afterwards
+saves the restored state. An atomic restore leaves a gap in the target's log, so its result is safe only when the
+servers have made a new whole backup, a *base*.
 """
 
 from __future__ import annotations
@@ -48,11 +50,11 @@ T = TypeVar("T")
 FAILOVER_S: Final = 15.0
 """How long a step is tried beyond --timeout."""
 LOAD_S: Final = 600.0
-"""How long the commit is tried beyond --timeout.  It waits for the class's `restore`."""
+"""How long the commit is tried beyond --timeout. It takes long if a program's state machine has to load a snapshot."""
 BASE_S: Final = 300.0
-"""How long it waits for a whole backup.  Servers drop an upload after twice as long without a step."""
+"""How long we wait for a base. It must be less than the ten minutes after which servers drop an idle upload."""
 SLOW_S: Final = 40.0
-"""How long beyond --timeout it waits for a target that neither answers nor fails."""
+"""How long we wait beyond --timeout for a target that neither answers nor fails."""
 
 _SILENT_STEPS_MAX: Final = 200
 """We tell the user if the indexes need more steps than these, which take a few seconds."""
@@ -61,7 +63,7 @@ _SILENT_STEPS_MAX: Final = 200
 class ShipAnswer(Struct, frozen=True):
     """The answer to `backup.ship`: the target can restore the state of the time `at`, unless `why_not` has a reason.
 
-    is_coming: it only lacks a whole backup, which is being made.
+    is_coming: the target only lacks a base, which the servers are making.
     before_break: the time of the last change before the log's last gap, if this leader knows it.
     lacks_from: the target has all changes that are dated before this time; 0 if no such time is known.
     is_slow: the target has neither answered nor failed.
@@ -99,6 +101,7 @@ class ClusterConnection:
 
         Each server is tried at least once. Unless `patience_s` is 0, we go on for that long beyond --timeout.
         """
+        # With a patience of 0 this is 0, so that each server gets one try. `&` stops only when both limits are reached.
         within_s = patience_s and patience_s + self.server.timeout_s
         retrying = Retrying(
             retry=retry_if_exception_type((NoLeader, NotFound, OutcomeUnknown, Overloaded, Unreachable)),
@@ -117,7 +120,7 @@ class ClusterConnection:
 
     @contextmanager
     def uploading(self, begin: BeginUpload, **details: object) -> Iterator[None]:
-        """Begin an upload, and give it up if the block fails.  The details are for the audit."""
+        """Begin an upload, and abort it if the block fails. `details` go into the server's audit log."""
         self._send(begin)
         self.server.audit("restore", "begun", **details)
         try:
@@ -151,7 +154,7 @@ class ClusterConnection:
                 has_said = True
 
     def keep_upload(self, begin: BeginUpload) -> None:
-        """Send a spare build step, so that the servers do not drop a whole upload as abandoned."""
+        """Send a build step that is not needed, so that the servers do not drop a complete upload as abandoned."""
         self._stage(BuildUpload(begin.upload))
 
     def commit(self, begin: BeginUpload, *, replace: bool) -> Any:
@@ -162,6 +165,8 @@ class ClusterConnection:
         except Refused:
             raise
         except ClientError as error:
+            # If the first attempt has worked, the store now has data, so a second one needs the option that allows
+            # that. A plan that only adds or overwrites keys must not be turned into a replacement.
             option = "--force" if begin.plan and begin.plan.mode != "replace" else "--replace"
             raise OutcomeUnknown(
                 "the cluster did not confirm the restore, so it has either its old state or the whole backup. Run "
@@ -171,6 +176,7 @@ class ClusterConnection:
     @contextmanager
     def shipping_around(self, *, is_atomic: bool) -> Iterator[None]:
         """Have a cluster that ships its changes save its state before a restore, and the result after it."""
+        # `before` is None if the cluster ships nothing, and then there is nothing to do afterwards either.
         before = self.ship() if self.ask(lambda client: client.call("status")).get("backups") else None
         if before is not None and before.why_not:
             self.warn_unshipped(before)
@@ -179,11 +185,11 @@ class ClusterConnection:
             return
         after = self.ship_again(before)
         if not before.why_not:
-            # Programs have written on between the first shipment and the commit. The commit leaves a gap in the log, so
-            # the last change before that gap is the better time for an undo.
+            # Programs may have written more between the first shipment and the commit. An atomic commit leaves a gap in
+            # the log, so the last change before that gap is the better time for an undo.
             at = max(before.at, (after or before).before_break) if is_atomic else before.at
-            # A cluster that ships needs batches only for a key file that is limited to some prefixes. Such a key cannot
-            # replace the whole store, so the printed command has a placeholder for another one.
+            # On a cluster that ships, a restore goes in batches only if the key file is limited to some prefixes. Such
+            # a key cannot replace the whole store, so the printed command has a placeholder for another key file.
             self.say_undo(before.target, at, self.server.key_file if is_atomic else "KEY_FOR_ALL_PREFIXES")
         self.wait_until_saved(after)
 
@@ -223,14 +229,15 @@ class ClusterConnection:
     def ship(self, base_s: float = BASE_S, slow_s: float = SLOW_S) -> ShipAnswer | None:
         """Have the cluster ship its writes, and wait until the target has them. Returns None if it ships nothing.
 
-        We give up after --timeout, and the answer's `why_not` then has the reason. A whole backup that is being made
-        gets `base_s` instead, and a slow target gets `slow_s` more.
+        We give up after --timeout, and the answer's `why_not` then has the reason. While the servers make a base, the
+        limit is `base_s` instead. Once the target has shown itself to be slow, it gets `slow_s` more than --timeout.
         """
         began, patience_s = time.monotonic(), self.server.timeout_s
         while True:
             try:
                 answer = self.ask(lambda client: client.call("backup.ship"), 0)
-            except Refused:  # This key file cannot restore either.
+            # This key file may not ask for that. The restore itself will be refused too, with a better message.
+            except Refused:
                 return None
             except ClientError as error:
                 saved = ShipAnswer(str(error))
@@ -245,6 +252,7 @@ class ClusterConnection:
             time.sleep(0.2)
 
     def _stage(self, step: UploadPart | BuildUpload) -> Any:
+        """Send a step before the commit. Even if its outcome is unknown, the state is surely unchanged."""
         try:
             return self._send(step)
         except OutcomeUnknown:
@@ -257,6 +265,9 @@ class ClusterConnection:
 
 
 def current_status(client: OneServerClient) -> Any:
-    """A server's status once it has caught up: one that has just started may not know the level yet."""
+    """A server's status once it has caught up with the leader, which a linearizable read without queries waits for.
+
+    A server that has just started may not know the cluster's level yet, which says what features it uses.
+    """
     client.call("read", [[], "linearizable"])
     return client.call("status")

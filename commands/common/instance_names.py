@@ -1,7 +1,7 @@
 """The option `--instance CLASS/NAME`, and the errors about an instance that a backup lacks or has only in part.
 
 An instance's *prefix* is the start of all its keys, such as `replicated/desk/acme/`. The two names in it are
-percent-encoded, whereas the option takes them as they are.
+percent-encoded, whereas the option takes them as they are. So `desk/a/b` means the prefix `replicated/desk/a%2Fb/`.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from transport.errors import QuorateError
 from transport.util.text import escaped, is_utf8
 
 _COMPARED_NAMES_MAX: Final = 10_000
+"""How many instances are remembered for a suggestion. A store may have millions, and comparing names is slow."""
 
 
 class InstanceName(StringParamType):
@@ -47,10 +48,14 @@ def shown_name(prefix: str) -> str:
 
 
 def stored_spelling(prefix: str) -> str:
-    """A prefix with the names of its class and instance as they are stored. A name that is encoded already stays."""
+    """Encode the names of the class and the instance in a prefix that a user has typed, as the store does.
+
+    Each name is decoded first, so that one which is encoded already stays as it is.
+    """
     if not prefix.startswith(ROOT) or not is_utf8(prefix):
         return prefix
     parts = prefix.split("/", 3)
+    # The parts are "replicated", the class, the instance and the rest. An empty name, after a final slash, stays empty.
     parts[1:3] = (name and path_segment(unquote(name), "an instance") for name in parts[1:3])
     return "/".join(parts)
 
@@ -62,23 +67,24 @@ class SeenInstances:
         self._wanted = {*wanted}
         self._prefixes: set[str] = set()
         self._last: tuple[str, ...] = ()
-        """The prefix of the latest key. It is a tuple so that `startswith` matches nothing at first."""
+        """The prefix of the latest instance. It is in a tuple, so that `startswith` matches nothing at first."""
 
     def note(self, key: str) -> None:
-        """Take a key. This is quick for the further keys of an instance."""
+        """Note the instance whose data a key holds, if any. Keys mostly come in order, so most need no parsing."""
         if not key.startswith(self._last) and (path := key_path_of(key)):
             self._last = (path.folder,)
             if path.folder in self._wanted or len(self._prefixes) < _COMPARED_NAMES_MAX:
                 self._prefixes.add(path.folder)
 
     def check(self, prefixes: Iterable[str], where: str) -> None:
-        """Raise QuorateError if one of these wanted instances has no data."""
+        """Raise QuorateError if one of these wanted instances has no data in the source that `where` names."""
         for prefix in prefixes:
             if prefix not in self._prefixes:
                 raise QuorateError(f"{where} has no instance {shown_name(prefix)}. {self._advice(prefix)}")
 
     def _advice(self, prefix: str) -> str:
         by_name = {name_of(known): known for known in self._prefixes}
+        # The name is decoded once more, in case the user has typed its encoded form.
         if close := get_close_matches(unquote(name_of(prefix)), by_name, 1, cutoff=0.8):
             return f"Check the name, which resembles {shown_name(by_name[close[0]])}"
         return "Check the name= of the class and the name of the instance"

@@ -1,9 +1,14 @@
 """How commands print.
 
-1. Only the command itself ends a line.  Line ends in names and values are escaped, wherever they are printed.
-2. On a terminal all characters that are not printable are escaped, so that a value cannot move the cursor.  A pipe gets
-   them as they are.
-3. JSON means the same after escaping.
+Names and values come from a cluster's clients, so they must not be able to forge lines or control a terminal.
+
+1. Only the command itself ends a line. Line ends in names and values are always escaped (`on_one_line`).
+2. On a terminal, all characters that are not printable are escaped (`escaped`), so that a value cannot move the cursor.
+   A pipe gets those characters as they are, except for the line ends.
+3. JSON is escaped with JSON's own sequences, so that it still decodes to the same value.
+
+`say` escapes a single line by itself. For a table, call `plain` on the answer, build the text from the result, and
+print it with `say_lines`.
 
 The last section handles a stdout that cannot be written, such as a closed pipe or a full disk.
 """
@@ -28,12 +33,12 @@ _JSON_LINE_ENDS: Final = {ord(char): f"\\u{ord(char):04x}" for char in "\x85\u20
 
 
 def say(line: str = "", *, err: bool = False) -> None:
-    """Print one line; all control characters in it are escaped.  err: on stderr."""
+    """Print one line, escaped by the first two rules above. err: on stderr."""
     click.echo(escaped(line) if is_terminal(err=err) else on_one_line(line), err=err)
 
 
 def say_lines(text: str, *, err: bool = False) -> None:
-    """Print a text of several lines, whose values `plain` has escaped."""
+    """Print a text whose newlines and tabs are the command's own, because `plain` has escaped the values in it."""
     if is_terminal(err=err):
         text = "\n".join("\t".join(map(escaped, line.split("\t"))) for line in text.split("\n"))
     click.echo(text, err=err)
@@ -67,7 +72,7 @@ def overwrite(line: str) -> None:
 
 
 def plain(value: Any, *, err: bool = False) -> Any:
-    """An answer with all its texts escaped, for a view that makes lines of them."""
+    """A copy of an answer with all its texts escaped. `err` says which stream it is meant for."""
     return with_texts(value, escaped if is_terminal(err=err) else on_one_line)
 
 
@@ -86,6 +91,7 @@ def escape_unencodable() -> None:
 
 
 def _escape(error: UnicodeError) -> tuple[str, int]:
+    """Replace the characters that cannot be encoded by JSON's escapes. The slice drops the quotes around them."""
     assert isinstance(error, UnicodeEncodeError), "these streams are only written"
     return json.dumps(error.object[error.start : error.end])[1:-1], error.end
 
@@ -103,13 +109,17 @@ _OUTPUT_ERRORS: Final = frozenset({EBADF, EDQUOT, EFBIG, EIO, ENOSPC, EPIPE})
 
 
 def is_output_lost(error: OSError) -> bool:
-    """Whether the error comes from printing.  Any other OSError that gets here is a bug."""
+    """Whether an error that has ended a command comes from printing.
+
+    An error of an open stream has no file name. Commands handle the errors of their own files, so any other OSError is
+    a bug.
+    """
     return error.filename is None and error.errno in _OUTPUT_ERRORS
 
 
 def output_lost(error: OSError) -> int:
-    """Report the error, unless a pipe was closed; returns the exit code."""
-    # Python would try to write the rest again when the process ends.
+    """Report that stdout has failed, and return the exit code. A closed pipe, as with `| head`, needs no message."""
+    # Python flushes stdout when the process ends, which would fail again. So the rest goes to the null device.
     null = os.open(os.devnull, os.O_WRONLY)
     os.dup2(null, sys.stdout.fileno())
     os.close(null)

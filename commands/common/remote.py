@@ -4,8 +4,10 @@ A command with `@remote_command()` has the options --address, --key, --timeout, 
 argument is a `Remote`, which asks the server and prints the answer.  Data goes to stdout and messages to stderr, so a
 pipe gets the data alone.
 
-With QUORATE_CLIENT_ONLY, no server runs on this host. A command without --address then looks for a server among the
-peers of the settings (`_among_peers`).
+QUORATE_CLIENT_ONLY says that no server runs on this host, so the default address is of no use. A command without
+--address then looks for a server among the peers of the settings (`_among_peers`).
+
+Clients and asyncio are imported where they are used, because imports take most of the time of a short command.
 """
 
 from __future__ import annotations
@@ -48,7 +50,8 @@ class Remote(Struct, frozen=True):
     timeout_s: float
     form: str
     peers: Destination | None = None
-    """Where `address` was found, with QUORATE_CLIENT_ONLY."""
+    """With QUORATE_CLIENT_ONLY, the peers among which `address` was found. A client of the whole cluster begins with
+    these, and keeps to the cluster that the settings mean."""
 
     def client(self) -> OneServerClient:
         """A client of this one server, to be used in a `with`."""
@@ -72,7 +75,8 @@ class Remote(Struct, frozen=True):
             try:
                 client = await stack.enter_async_context(client_to(destination, self.timeout_s))
             except Unreachable:
-                # It has tried until its deadline and cannot say why; a client of one server can.
+                # The cluster's client has tried until its deadline, and does not know why it failed. A client of one
+                # server raises an error with the reason. If that client succeeds, the first error stands.
                 replace(self, timeout_s=min(self.timeout_s, 1.0)).ask("status")
                 raise
             yield client
@@ -85,7 +89,8 @@ class Remote(Struct, frozen=True):
     def audit(self, op: str, stage: str, **details: object) -> None:
         """Have the server write an audit line for a change that is made of ordinary writes, such as a restore.
 
-        A failure to write the line does not stop the change. It is reported only at the stage "done".
+        The stage is "begun", "done" or "failed". A failure to write the line does not stop the change, and is reported
+        only at the stage "done".
         """
         from transport.client.errors import ClientError
 
@@ -110,7 +115,7 @@ class Remote(Struct, frozen=True):
         show(self.form, value, view, err=err)
 
     def show_row(self, row: Any, view: Callable[[Any], str]) -> None:
-        """Print one row of an endless answer.  json is jsonl here: one object a line."""
+        """Print one row of an endless answer. A list would never end, so even json prints one object a line."""
         if self.form == "table":
             say_lines(view(plain(row)))
         else:
@@ -142,8 +147,9 @@ format_option = click.option(
 
 def _refuse_misspelt_variables() -> None:
     """Refuse a variable such as QUORATE_ADRESS, because the command would otherwise ask the wrong server."""
-    # Only near misses are refused. The variables of `start` may be set too, and importing their list would take as long
-    # as a short command. Those below are named because they resemble a client's variable.
+    # `unknown_variables` raises for a variable that closely resembles one of these options, and we ignore its list of
+    # the other unknown ones. Those may be variables of `start`, whose list would take as long to import as a short
+    # command takes to run. `like_a_key` has the valid options that would otherwise be taken for a misspelling.
     like_a_key = "--backup-key", "--old-backup-key", "--backup-keep", "--backup-every"
     unknown_variables([*CLIENT_OPTIONS, *like_a_key], likeness=0.8)
 
@@ -161,6 +167,7 @@ def _among_peers(remote: Remote, context: click.Context) -> Remote:
             "the server with --address"
         )
     peers = of_client_only(read_settings(context.meta.get(CONFIG_FILE), warns=False, checks=False))
+    # A key file from --key wins over that of the settings.
     peers = peers._replace(key_file=remote.key_file or peers.key_file)
     address = asyncio.run(find_server(peers, remote.timeout_s))
     return replace(remote, address=address, key_file=peers.key_file, peers=peers)

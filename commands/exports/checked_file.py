@@ -8,6 +8,9 @@ database also keeps everything else that may be as large as the file. Its tables
 - `blocked`: the rows that were skipped because another row, the `holder`, has one of their unique values.
 - `entries`: a dry run's copy of the unique indexes. An entry is a row's indexed values as one text.
 - `seen`: scratch space for `has_repeats`.
+
+Several queries skip through the sorted keys. "0" is the character after "/", so replacing the last slash of a prefix by
+"0" gives the first key beyond that prefix. For example, "replicated0" ends the keys of all classes.
 """
 
 from __future__ import annotations
@@ -49,6 +52,7 @@ class CheckedFile:
 
     def add(self, lines: Iterator[FileRow]) -> None:
         """Store the rows of these lines. Raises LineError if two lines give different rows for one key."""
+        # `records` keeps these two at the line that it has yielded last, which is the culprit if the insert fails.
         number, row = 0, ExportRow("", b"")
 
         def records() -> Iterator[tuple[object, ...]]:
@@ -57,7 +61,8 @@ class CheckedFile:
                 # bytearray and int are faster, because sqlite3 looks for an adapter for each bytes and bool.
                 yield row.key, bytearray(row.value), row.deadline, number, int(is_verbatim)
 
-        # A key that comes twice stops the insert. If both lines say the same, we go on with the rest of `lines`.
+        # A key that comes twice stops the insert, but OR FAIL keeps the rows before it. If both lines say the same, a
+        # new `records` goes on with the rest of `lines`.
         while True:
             try:
                 self._database.executemany("INSERT OR FAIL INTO rows VALUES (?, ?, ?, ?, ?)", records())
@@ -79,7 +84,7 @@ class CheckedFile:
         self._run("UPDATE rows SET value = ? WHERE key = ?", (value, key))
 
     def instances(self) -> Iterator[str]:
-        """The prefix of each instance that has rows. It skips from one to the next."""
+        """Yield the prefix of each instance that has rows. It reads only one key of each instance."""
         query, start = "SELECT min(key) FROM rows WHERE key >= ? AND key < 'replicated0'", ROOT
         while key := self._run(query, (start,)).fetchone()[0]:
             if key_path := key_path_of(key):
@@ -102,13 +107,16 @@ class CheckedFile:
     def between(self, start: str, end: str = "") -> Iterator[ExportRow]:
         """The rows from `start` up to but not including `end`, in the order of their keys. "" is no end."""
         query = "SELECT key, value, deadline FROM rows WHERE key >= ? AND key < ? ORDER BY key"
-        return starmap(ExportRow, self._run(query, (start, end or b"")))  # SQLite sorts blobs last.
+        # Without an end, we compare with an empty blob, because SQLite sorts every blob after every text.
+        return starmap(ExportRow, self._run(query, (start, end or b"")))
 
     def tables_over(self, rows: int) -> Iterator[KeyPath]:
-        """Yield one key path for each table that has more than so many rows, in order, without reading all rows."""
+        """Yield one key path for each table that has more than `rows` rows, in order, without reading all rows."""
         query, start = "SELECT key FROM rows WHERE key >= ? ORDER BY key LIMIT 1 OFFSET ?", ""
         while found := self._run(query, (start, rows)).fetchone():
-            # We have skipped so many rows. If we are still in the table in which we began, it has more than that.
+            # We have skipped `rows` keys from `start`, and there are three cases. If the key there is not in a table,
+            # we go on from that key. If its table begins after `start`, we count again from the table's beginning.
+            # Otherwise all skipped keys were in that table, so it is large enough.
             key_path = key_path_of(found[0])
             if not key_path or not key_path.is_row:
                 start = found[0]
@@ -120,7 +128,10 @@ class CheckedFile:
                 start = key_path.table[:-1] + "0"
 
     def has_repeats(self, texts: Iterator[str]) -> bool:
-        """Whether one of any number of texts comes twice. One sort is quicker than an index that outgrows the cache."""
+        """Whether any text comes twice, even among more texts than fit into memory.
+
+        The table has no index, because one sort at the end is quicker than an index that outgrows the cache.
+        """
         self._run("DELETE FROM seen")
         while batch := [*islice(texts, _TEXTS_AT_ONCE)]:
             if len({*batch}) < len(batch):
@@ -145,32 +156,40 @@ class CheckedFile:
         because rows that swap their values can only be written together.
         """
         self._round += 1
+        # The query is completed below, with "> ?" to find the start of the next chain, and with "= ?" to find a holder.
         query = "SELECT key, holder FROM blocked WHERE round < ? AND key "
         row_query = "SELECT key, value, deadline FROM rows WHERE key = ?"
         last = ""
         while found := self._run(query + "> ? ORDER BY key LIMIT 1", (self._round, last)).fetchone():
             last, chain = found[0], list[str]()
+            # We follow the holders while they are blocked too. Each row is deleted on the way, so a cycle ends as well.
             while found:
                 chain.append(found[0])
                 self._run("DELETE FROM blocked WHERE key = ?", found[:1])
                 found = self._run(query + "= ?", (self._round, found[1])).fetchone()
-            while chain:  # Its end goes first, since that frees the values for the rest.
+            # The chain's end goes first, because that frees the values for the rest.
+            while chain:
                 yield [ExportRow(*self._run(row_query, (key,)).fetchone()) for key in chain[-most:]]
                 del chain[-most:]
 
     # --- indexes as they would be, for a dry run ----------------------------------------------------------------------
 
     def enter(self, index: str, key: str, entries: list[str], *, replaces: bool = True) -> None:
-        """Set a row's entries in the copy of an index. Without `replaces`, a known row stays as it is."""
+        """Set a row's entries in the copy of an index.
+
+        Without `replaces`, a row that the copy has already stays as it is. That is for the store's rows, which must not
+        undo what the dry run has pretended to write.
+        """
         of_row = "FROM entries WHERE of_index = ? AND key = ?"
         if replaces:
             self._run(f"DELETE {of_row}", (index, key))
         elif self._run(f"SELECT 1 {of_row}", (index, key)).fetchone():
             return
-        for entry in entries or [""]:  # A row without entries is known too.
+        # A row without entries gets an empty one, so that the check above finds the row.
+        for entry in entries or [""]:
             self._run("INSERT INTO entries VALUES (?, ?, ?)", (index, key, entry))
 
     def holders(self, index: str, entry: str, most: int) -> list[str]:
-        """The rows with an entry."""
+        """The keys of at most `most` rows that have an entry in the copy of an index."""
         query = "SELECT key FROM entries INDEXED BY by_entry WHERE of_index = ? AND entry = ? LIMIT ?"
         return [key for (key,) in self._run(query, (index, entry, most))]

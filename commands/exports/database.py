@@ -4,8 +4,9 @@ The table `users` of the class `site` becomes the SQL table `site_users`. It has
 one column for each field of its records. The plain fields of the class share the table `site`, with a row for each
 instance, and all other keys go into `_keys`.
 
-We cannot know the columns in advance, because old rows may have other fields than the class. So a first pass over the
-rows, the *survey*, finds the tables, columns and types, and a second one fills them. Where plain SQL would answer
+We cannot know the columns in advance, because old rows may have other fields than the class's *shape*, which is the
+stored description of its types. So a first pass over the rows, the *survey*, finds the tables, columns and types, and a
+second one fills them. Both passes get their SQL rows from `Database._sql_rows`. Where plain SQL would answer
 differently than the application, as for numbers that have to stay text, the export warns of that *pitfall*.
 
 A *cell* is the value of one column in one row. Our own columns begin with an underscore, and exist only where needed:
@@ -18,7 +19,11 @@ A *cell* is the value of one column in one row. Our own columns begin with an un
 
 The table `_names` maps the SQL names back to the stored ones, and `_durations` has the seconds of the durations that
 stay text. A `Converter` (sql_values.py) rewrites each value before it is split into cells. It records pitfalls by their
-*steps*, which are the names and positions that lead to a part of a value, with None for "each item".
+*steps*, which are the names and positions that lead to a part of a value, with None for "each item". For example,
+("orders", None, "price") is the price of each item in the field `orders`.
+
+A `KeyPath` is a store's key taken apart. It has the class's `name`, the `instance`, the `field` and the `row`, which is
+None for a plain field. Its `state` is set for a job that is not ready, as in "delayed", and for a job's error.
 """
 
 from __future__ import annotations
@@ -47,6 +52,7 @@ from transport.util.decoding import UNDECODABLE
 FIELD_COLUMNS_MAX: Final = 1_000
 """SQLite allows 2,000 columns, and PostgreSQL 1,600."""
 _KEY_PARTS: Final = 16
+"""A tuple with more parts gets no columns for them."""
 _KEY_COLUMNS: Final = tuple(f"_key{at + 1}" for at in range(_KEY_PARTS))
 _OWN_COLUMNS: Final = (
     *("_instance", "_key", *_KEY_COLUMNS, "_state", "_expires"),
@@ -59,7 +65,7 @@ No real column can have this character in its name.
 """
 _TYPES: Final = {int: "INTEGER", float: "REAL", str: "TEXT", bytes: "BLOB"}
 _INT_KEY: Final = re.compile("(-(?!0{20}))?[0-9]{20}").fullmatch
-"""Matches an int as it is stored in a key, which is with 20 digits."""
+"""Matches an int as it is stored in a key: 20 digits, with a minus before them unless they are all zeros."""
 _NARROW_INT_KEY: Final = re.compile("00[0-9]{18}").fullmatch
 """Matches the usual int keys, which surely fit into SQLite's 64 bits."""
 _INTS: Final = KeyCodec(int, "a table")
@@ -85,9 +91,9 @@ _AS_DECODED: Final = frozenset({str, float, NoneType})
 
 
 def _float_or_text(text: str) -> float | bytes:
-    """Return a JSON number as a float if no digit is lost, as with any 15 digits.
+    """Return a JSON number as a float if that loses no digit, which is certain for 15 digits and a point.
 
-    Otherwise return bytes, which makes `_Table.cells` treat the number as inexact.
+    Otherwise return bytes. Decoded JSON has no other bytes, so `_Table.cells` sees that it needs the number's text.
     """
     number = float(text)
     is_short = len(text) <= 16 and "e" not in text.lower()
@@ -128,12 +134,13 @@ class _Table:
         self._types: dict[str, set[type]] = {column: set() for column in own}
         """The classes of the cells that each column has had."""
         self._last_form: tuple[object, ...] = ()
-        """The columns and classes of the last row. Most rows have the same, and so teach nothing new."""
+        """The columns and types of the last row's cells. Most rows have the same, so `note` can skip them."""
         self._is_int: list[bool] | None = None
         """For each part of the keys, whether it is an int in all of them; None while no key is known."""
         self._has_wide_keys = False
         """Whether some int in a key has more than 64 bits, and so stays text."""
         self._insert = ""
+        """The SQL statement for a row, once `create` has fixed the columns."""
         self.notes = TableObservations()
         """What this table's converters have found: its pitfalls, and the durations and offsets of the latest row."""
         self._positions: list[str] = []
@@ -144,21 +151,29 @@ class _Table:
         """The columns in which NULL stands both for None and for an absent field."""
 
     def column(self, field: str) -> str | None:
-        """The column of a field; None if there is no room for it."""
+        """The column of a field, which is added if it is new; None if there is no room for it."""
         if field not in self.columns and len(self.columns) < FIELD_COLUMNS_MAX:
             self.columns[field] = self._names.new(field)
             self._types[self.columns[field]] = set()
         return self.columns.get(field)
 
     def cells(self, value: bytes, declared: TableDescription | None) -> dict[str, _Cell]:
-        """Split a value into cells, by column. The quick way works for a JSON object whose fields all have columns."""
+        """Split a value into cells, by column.
+
+        This is the quick way, for a JSON object whose fields all have columns. Anything else goes to `_cells_by_text`,
+        including a new field, which raises KeyError here.
+
+        declared: what the shape says of the table, if there is a shape. With `is_array`, a record is stored as a JSON
+        array of its `fields`.
+        """
         if declared and declared.is_array:
             return self._cells_by_text(value, declared)
         try:
             cells = {self.columns[field]: cell for field, cell in _decode_record(value).items()}
         except (*UNDECODABLE, ArithmeticError, KeyError):
             return self._cells_by_text(value, declared)
-        # SQLite has no type for some values, such as lists and huge numbers. Those are taken from the JSON's text.
+        # SQLite has no type for lists, objects, bools and numbers that are too long. `cell` makes those cells from the
+        # JSON's text.
         inexact = {
             column
             for column, cell in cells.items()
@@ -174,6 +189,7 @@ class _Table:
     def _cells_by_text(self, value: bytes, declared: TableDescription | None) -> dict[str, _Cell]:
         """Do what `cells` does, slowly but for any value, also one that is no record or has a new field."""
         try:
+            # This raises for bytes that are not UTF-8, which then go into `_value` like any value that is no record.
             value.decode()
             if declared and declared.is_array:
                 self._positions = declared.fields
@@ -202,7 +218,7 @@ class _Table:
         return cell
 
     def take_offsets(self) -> dict[str, _Cell]:
-        """The offsets of the times that were converted last, each under the _OFFSET of its column."""
+        """Take the offsets of the times that were just converted to UTC, as cells that begin with `_OFFSET`."""
         offsets: dict[str, _Cell] = {}
         for field, offset in self.notes.offsets.items():
             # "" stands for the whole value, unless a field really has that name.
@@ -212,7 +228,7 @@ class _Table:
         return offsets
 
     def note_instance(self, cells: dict[str, _Cell]) -> None:
-        """Learn which plain fields some instance has not written."""
+        """Take the plain fields of one more instance, and note as "absent" each field that some instance lacks."""
         self._in_all_rows = cells.keys() & (self._in_all_rows or cells)
         absent = (field for field, column in self.columns.items() if column not in self._in_all_rows)
         self.notes.pitfalls.update(((field,), "absent") for field in absent)
@@ -226,16 +242,20 @@ class _Table:
                 self._types.setdefault(column, set()).add(type(cell))
 
     def note_key(self, key: str) -> None:
-        """Learn how keys are written (quorate/replicated/encoding/layout.py)."""
+        """Learn from one more key how many parts the table's keys have, and which of them are ints."""
         # A key teaches nothing if the keys are already text, or if it is one more ordinary int.
         if self._is_int == [False] or (self._is_int == [True] and _NARROW_INT_KEY(key)):
             return
         parts = key.split("#")
+        # `_key_cell` gives a text for an int that does not fit into 64 bits.
         self._has_wide_keys |= any(type(_key_cell(part, is_int=True)) is str for part in filter(_INT_KEY, parts))
         self.declare_key([bool(_INT_KEY(part)) for part in parts])
 
     def declare_key(self, is_int: list[bool]) -> None:
-        """Learn which parts of a key are ints. Where keys or shapes disagree, keys stay text."""
+        """Combine what is known of the keys with one more key or shape, which says for each part whether it is an int.
+
+        A part is an int only if all agree. If they disagree on the number of parts, the whole key stays one text.
+        """
         before = self._is_int or is_int
         is_alike = len(before) == len(is_int) <= _KEY_PARTS
         self._is_int = [*map(all, zip(before, is_int, strict=True))] if is_alike else [False]
@@ -262,6 +282,8 @@ class _Table:
             key_columns = _KEY_COLUMNS if len(self._is_int) > 1 else ["_key"]
             for column, is_int in zip(key_columns, self._is_int, strict=False):
                 self._types[column] = {*int_types} if is_int else {str}
+        # A column is ambiguous if its field is absent in some rows and holds None in others. An empty `rest` means that
+        # the whole column is absent, and not just a part of its JSON.
         absent = (self._locate(steps) for steps, pitfall in self.notes.pitfalls if pitfall == "absent")
         self._ambiguous = sorted(column for column, rest in absent if not rest and NoneType in self._types[column])
         if self._ambiguous:
@@ -286,6 +308,7 @@ class _Table:
     def warnings(self) -> list[str]:
         """A line for each place where plain SQL would not answer as the application does."""
         found = {(*self._locate(steps), pitfall) for steps, pitfall in self.notes.pitfalls}
+        # A key column has both types if some of its ints are too wide, and so stay text.
         found |= {(column, (), "number") for column in ("_key", *_KEY_COLUMNS) if self._types.get(column) == {int, str}}
         return sorted(starmap(self._warning, found))
 
@@ -298,6 +321,8 @@ class _Table:
         arguments = f"{holder}, {_literal('$' + _json_path(steps))}"
         value = f"json_extract({arguments})" if steps else holder
         why, form = _ADVICE[pitfall]
+        # `coalesce` would also replace a stored None. So these two cases ask whether the field is really absent, either
+        # within a column's JSON or by the column `_absent`.
         if pitfall == "absent" and steps:
             sql = f"iif(json_type({arguments}) IS NULL, DEFAULT, {value})"
         elif pitfall == "absent" and column in self._ambiguous:
@@ -307,7 +332,11 @@ class _Table:
         return f"{name} {why}: {where}write {sql}"
 
     def _locate(self, steps: Steps) -> tuple[str, Steps]:
-        """Find the column that holds the part of a value at `steps`, and the steps that remain within that column."""
+        """Find the column that holds the part of a value at `steps`, and the steps that remain within that column.
+
+        For example, ("address", "zip") gives the column `address` and ("zip",). A position in an array is first turned
+        into its field. A field without a column is in `_rest`, and a value that is no record is in `_value`.
+        """
         first = steps[0] if steps else None
         if isinstance(first, int) and first < len(self._positions):
             first = self._positions[first]
@@ -328,13 +357,16 @@ class Database:
         self._shapes, self._whole = shapes, whole
         self._names = _SqlNames(("_keys", "_names", "_durations"))
         self._tables: dict[tuple[str, str], _Table] = {}
-        """By class and field. The plain fields of a class share the table with the field ""."""
+        """By class and field. The plain fields of a class share one table, which is listed under the field ""."""
         self._keys = _Table("_keys", "_key", "_expires", "_value")
         self._converters: dict[tuple[str, str, _Table], Converter | None] = {}
         """By class, field and table; None without a shape."""
 
     def survey(self, rows: Iterable[ExportRow], prefixes: tuple[str, ...]) -> None:
-        """The first pass."""
+        """The first pass, which finds the tables, columns, types and pitfalls.
+
+        prefixes: what is exported. A declared table under them gets an SQL table even if it has no rows.
+        """
         for table, key, cells in self._sql_rows(rows):
             table.note(cells)
             # The second pass finds the durations again, and writes them.
@@ -343,9 +375,10 @@ class Database:
                 table.note_key(key)
             elif table is not self._keys:
                 table.note_instance(cells)
+        # From now on, the converters skip the values that they only had to inspect for pitfalls.
         for converter in filter(None, self._converters.values()):
             converter.end_survey()
-        # A table that has no rows gets its columns from the shape.
+        # The shapes add the tables that have no rows, and the columns that no row has had.
         for name, field, declared in self._shapes.tables_within(prefixes):
             table = self._table(name, field)
             for member in declared.fields:
@@ -375,6 +408,7 @@ class Database:
             yield from table.warnings()
         unknown: dict[str, list[str]] = {}
         for name, field, _ in (place for place, converter in self._converters.items() if not converter):
+            # The first place for a class's shapes is outside of its prefix, where a limited key file may not read.
             is_visible = shape_keys(f"{ROOT}{name}/")[0].startswith(readable)
             why = "no shape is stored for them" if is_visible else "your key file may not read the shape of their class"
             unknown.setdefault(why, []).append(f"{unquote(name)}.{field}")
@@ -392,6 +426,7 @@ class Database:
             database.execute("CREATE TABLE _durations (_text TEXT PRIMARY KEY, _seconds REAL)")
         for (name, field), table in self._tables.items():
             table.create(database)
+            # The first row, without a column, names the table itself.
             columns = [(None, None), *table.columns.items()]
             names = [(table.name, column, unquote(name), field or None, member) for member, column in columns]
             database.executemany("INSERT INTO _names VALUES (?, ?, ?, ?, ?)", names)
@@ -402,6 +437,8 @@ class Database:
         Each plain field is its own key in the store, so those of one instance are collected into a single SQL row.
         """
         split = KeyPaths().split
+        # A key begins with replicated/CLASS/INSTANCE/, so `folder` has those three parts. Within an instance, `split`
+        # gives all consecutive rows of a table the same path, so each of the `runs` is one table or one other key.
         for folder, of_instance in groupby(rows, lambda row: row.key.split("/", 3)[:3]):
             plain: dict[_Table, dict[str, _Cell]] = {}
             runs = groupby(of_instance, lambda row: split(row.key)[0])
@@ -411,11 +448,13 @@ class Database:
                 else:
                     plain.setdefault(table, {}).update(cells)
             for table, cells in plain.items():
+                # The defaults come first, so that the fields that the instance has written replace them.
                 yield table, None, _with_offsets(self._plain_defaults(*folder[1:]) | cells)
 
     def _plain_defaults(self, name: str, instance: str) -> dict[str, _Cell]:
         """The cells of an instance that has written none of its plain fields."""
         cells: dict[str, _Cell] = {}
+        # This takes the class's latest shape, if it has any.
         for shape in self._shapes.versions.get(name, [])[-1:]:
             for field in shape.fields:
                 key_path, default = KeyPath(name, instance, field, None), self._shapes.defaults[name, field].get(field)
@@ -427,6 +466,7 @@ class Database:
         self, key_path: KeyPath | None, rows: Iterable[ExportRow]
     ) -> Iterator[tuple[_Table, str | None, dict[str, _Cell]]]:
         """Yield the SQL rows for consecutive keys that belong to one table. `key_path` is that of the first key."""
+        # These are the keys outside of classes, the plain fields, and the errors that are stored beside failed jobs.
         if not key_path or key_path.row is None or key_path.state == "errors":
             yield from (self._keyless(key_path, row) for row in rows)
             return
@@ -434,7 +474,8 @@ class Database:
         convert, instance, skip = self._conversion(key_path, table), unquote(key_path.instance), len(key_path.table)
         may_be_job = key_path.state or self._shapes.may_be_queue(key_path)
         for key, value, deadline in rows:
-            # A job that is not ready comes alone with its own path, while the rows of a table share one path.
+            # The rows of a table share the first row's path, so each row's name is cut from its own key. A job that is
+            # not ready has a key outside of the table's prefix, and always comes alone with its own path.
             name = key_path.row if key_path.state else key[skip:]
             cells = table.cells(convert(value), declared)
             if table.notes.offsets:
@@ -453,7 +494,9 @@ class Database:
             table = self._table(key_path.name, "")
             if column := table.column(key_path.field):
                 cell = table.cell(self._conversion(key_path, table, key_path.field)(row.value), key_path.field)
-                offset = table.notes.offsets.pop("", None)  # None replaces the offset of the field's default.
+                # The cell is set even without an offset. Its None then replaces the offset of the field's default, and
+                # `_with_offsets` drops it.
+                offset = table.notes.offsets.pop("", None)
                 return table, None, {"_instance": unquote(key_path.instance), column: cell, _OFFSET + column: offset}
         return self._keys, None, expiry | {"_key": row.key, "_value": _text_or_blob(row.value)}
 
@@ -463,6 +506,7 @@ class Database:
         if key not in self._converters:
             self._converters[key] = None
             if shape := self._shapes.latest(key_path):
+                # The last type in `of` is that of the values, such as V in Table[K, V].
                 defaults, types = self._shapes.defaults[key[:2]], shape.fields[key_path.field].of[-1:]
                 self._converters[key] = Converter(shape, defaults, types, table.notes, steps)
         converter = self._converters[key]
@@ -478,14 +522,14 @@ class Database:
 
 
 def _with_offsets(cells: dict[str, _Cell]) -> dict[str, _Cell]:
-    """The cells with the offsets among them joined in one column."""
+    """Replace the temporary cells that begin with `_OFFSET` by one cell `_offsets`, which has them as a JSON object."""
     offsets = {name[1:]: cell for name, cell in cells.items() if name.startswith(_OFFSET) and cell}
     others = {name: cell for name, cell in cells.items() if not name.startswith(_OFFSET)}
     return others | {"_offsets": msgspec.json.encode(offsets).decode()} if offsets else others
 
 
 def _cell(raw: bytes) -> _Cell:
-    """A JSON value. What SQLite has no exact type for stays as it was written."""
+    """The cell for a JSON value. A bool becomes 0 or 1, and what SQLite has no exact type for stays JSON text."""
     try:
         value = _decode(raw)
         if value is None or type(value) is str:
@@ -504,6 +548,7 @@ def _exact(number: int) -> int | str:
 
 
 def _text_or_blob(raw: bytes) -> str | bytes:
+    """The bytes as text if they are UTF-8. With a NUL they stay a blob, because SQLite's functions end a text there."""
     try:
         return raw if b"\0" in raw else raw.decode()
     except UnicodeDecodeError:
@@ -515,6 +560,7 @@ def _key_cell(text: str, *, is_int: bool) -> _Cell:
 
 
 def _json_path(steps: Steps) -> str:
+    """The steps as the rest of a JSON path after "$". Each item is written [*], which is only for messages."""
     path = ""
     for step in steps:
         if isinstance(step, str):

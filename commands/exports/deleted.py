@@ -1,15 +1,16 @@
-"""The rows that were deleted in a span of time, as a temporary backup.
+"""The rows that were deleted in a span of time, as a temporary backup, for `export --deleted-since`.
 
-The log says only that a key is gone. So a temporary database holds the last record of each key while the log is read.
-It has three tables:
+The backup target's log of changes says only that a key is gone, and not what it held. So we read the state at the start
+of the span and all changes after it, and keep each key's last value in a temporary database. It has three tables:
 
-- `live` has the keys that exist at the point that was reached;
-- `deleted` gets a key from `live` when the log deletes it, unless the key had expired. These rows are the result;
+- `live` has the keys that exist at the point that was reached.
+- `deleted` gets a key from `live` when the log deletes it, unless the key had expired. These rows are the result. A key
+  stays here even if it is created again.
 - `unseen` has the keys that the log deletes without ever having shown a value, for a warning.
 
-A `Timeline` (storage/backup/timeline.py) drives this. It calls `load` with a whole state, at the start and after each
-gap in the log, and `apply` with each *frame*, which holds the net changes of one shipment. A key that was created and
-deleted within one frame therefore never shows a value.
+A `Timeline` reads the target, and calls two methods of `_LastDeletions`. `load` gets a whole state, at the start and
+after each gap in the log. `apply` gets each *frame*, which holds the net changes of one upload to the log. A key that
+was created and deleted within one frame therefore never shows a value.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ CREATE TABLE unseen (key TEXT PRIMARY KEY) WITHOUT ROWID;
 """
 _PUT: Final = "REPLACE INTO live VALUES (?, ?, ?, ?, ?)"
 _LEASED: Final = 1
-"""The deadline of a key with a lease. It is long past, so the end of that key counts as an expiry."""
+"""The deadline that we give a key with a lease. It is long past, so the deletion of that key counts as an expiry."""
 
 
 @contextmanager
@@ -57,9 +58,12 @@ def deleted_rows(
     shapes: Shapes,
     instances: tuple[str, ...] = (),
 ) -> Iterator[BinaryIO]:
-    """A backup of these rows. It adds their shapes to `shapes`, and warns of what the target does not know.
+    """Yield a backup of the rows with these prefixes that were deleted between `since` and `until`.
 
-    instances: those among the prefixes that must have had data in that time.
+    It also warns of gaps in the log, and fills `shapes` with the stored descriptions of the classes. The export needs
+    those, and the backup lacks them unless they were deleted too.
+
+    instances: the prefixes that came from --instance. Each must have had data in that time, or this raises.
     """
     lease = lease_at(target)
     if why := why_latest_is_gone(lease, backups_at(target)):
@@ -77,6 +81,7 @@ def deleted_rows(
                 for warning in (*map(_gap_text, timeline.gaps), *deletions.warnings()):
                     say(f"warning: {warning}", err=True)
         except sqlite3.OperationalError as error:
+            # `scratch_file` reports an OSError as a failure of the temporary folder, where SQLite has its file too.
             raise OSError(str(error)) from None
         except TooEarlyError as error:
             hint = f"try --deleted-since {moment_text(error.moment)}" if error.moment else "check the name"
@@ -111,7 +116,8 @@ class _LastDeletions:
         self._execute = database.execute
         self.seen = SeenInstances(prefixes)
         self._loads = 0
-        """How many whole states it has taken. Each live key has the number of the last one, in its column `load`."""
+        """How many whole states were loaded. A live key has in its column `load` the value at which it was last
+        written, so a lower number after a load shows that the new state lacks the key."""
         self._bytes = 0
 
     async def load(self, state: BackupReader | Overlaid) -> None:
@@ -123,6 +129,8 @@ class _LastDeletions:
             )
         self._loads += 1
         for pairs in state.pairs():
+            # `heads`, `ttls_ms` and `deadlines` describe the keys of this block. A backup without heads does not know
+            # when each key was changed, so its own revision stands in.
             revisions = [*map(revision_of, state.heads)] or [head.revision] * len(pairs)
             for (key, value), revision in zip(pairs, revisions, strict=True):
                 self._note(key, value)
@@ -130,7 +138,8 @@ class _LastDeletions:
                     deadline = _LEASED if key in state.ttls_ms else state.deadlines.get(key, 0)
                     self._execute(_PUT, (key_bytes(key), value, deadline, revision, self._loads))
             self._progress.show(0, self._bytes)
-            await asyncio.sleep(0)  # for Ctrl-C
+            # Ctrl-C cancels the task, which takes effect only at an `await`.
+            await asyncio.sleep(0)
         self._delete(head.made_at, "load < ?", self._loads)
 
     def apply(self, frame: Frame, repeated: list[Span]) -> None:
@@ -143,27 +152,36 @@ class _LastDeletions:
                 kv = key_value(key, record)
                 self._note(text, kv.value)
                 if is_wanted:
-                    if kv.create_revision > frame.after:  # It may have been deleted and made again within the frame.
+                    # The key was created after `frame.after`, the revision at which the frame begins. So an older live
+                    # row with this key was deleted within the frame.
+                    if kv.create_revision > frame.after:
                         self._delete(frame.at, "key = ? AND revision < ?", key, kv.create_revision)
                     deadline = _LEASED if kv.lease else deadline_of(record)
                     self._execute(_PUT, (key, kv.value, deadline, kv.mod_revision, self._loads))
             elif is_wanted and not self._delete(frame.at, "key = ?", key):
+                # The key was deleted, but was not live. Unless that deletion was seen before, we have missed its value.
                 is_news = not any(start <= key < end for start, end in repeated)
                 # We do not warn of a key outside of classes, because it may just have been a lock.
                 if is_news and key_path_of(text) and self._is_exported(text):
                     self._execute("REPLACE INTO unseen VALUES (?)", (text,))
-        # A sweep is a large delete, of all keys in a range that were last changed up to some revision.
+        # A sweep is a large delete, given as (start, end, revision). It removes all keys in that range that were last
+        # changed up to that revision.
         for sweep in frame.sweeps:
             self._delete(frame.at, "key >= ? AND key < ? AND revision <= ?", *sweep)
         self._progress.show(0, self._bytes)
 
     def _note(self, key: str, value: bytes) -> None:
+        """Note the shapes, the instance and the size of any key, even one that is not wanted."""
         self._shapes.add(key, value)
         self.seen.note(key)
         self._bytes += len(key) + len(value)
 
     def _delete(self, at: float, where: str, *arguments: object) -> int:
-        """Remove some live keys, and keep those that had not expired. Returns how many were removed."""
+        """Delete the live keys that match the SQL condition `where`, and return their number.
+
+        They move to `deleted`, unless they had expired by the time `at`. A deadline is in milliseconds, and 0 means
+        none.
+        """
         unexpired = f"SELECT key, value, deadline FROM live WHERE {where} AND deadline NOT BETWEEN 1 AND ?"
         self._execute(f"REPLACE INTO deleted {unexpired}", (*arguments, round(at * 1000)))
         return self._execute(f"DELETE FROM live WHERE {where}", arguments).rowcount
@@ -171,8 +189,9 @@ class _LastDeletions:
     def _is_exported(self, key: str) -> bool:
         """Whether a deleted key belongs in the export.
 
-        Jobs do not, because a deleted job looks like a finished one. Indexes do not, because a dropped index must stay
-        away, and programs define their own. Shapes do.
+        Jobs do not, because a deleted job looks like a finished one. Of the schema, the shapes do, but the definitions
+        of indexes do not, because a dropped index must stay away, and programs define their own. Transient keys, such
+        as reservations, are never exported.
         """
         if key_path := key_path_of(key):
             return not self._shapes.is_job(key_path)

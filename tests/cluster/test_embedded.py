@@ -216,3 +216,16 @@ async def test_commands_that_come_while_a_snapshot_is_saved_count_once(tmp_path:
 
     async with Node(config, machine) as node:
         assert await node.read(b"", timeout_s=DEADLINE_S) == b"%d" % count
+
+
+async def test_a_new_start_forgets_that_the_name_was_taken(tmp_path: Path) -> None:
+    """Otherwise `wait` would raise the old error, and `stop` would skip the handover and the final backup."""
+    node = Node(NodeConfig(tmp_path / "data", bind=f"127.0.0.1:{free_ports(1)}", http="off"))
+    async with node:
+        node._fail(QuorateError("the name is taken"))
+        with pytest.raises(QuorateError, match="the name is taken"):
+            await node.wait()
+
+    async with node:
+        node.request_stop()
+        assert await node.wait() == 0

@@ -12,12 +12,14 @@ from transport.errors import KeyFileError
 from transport.util.paths import state_of
 
 WRITING_S: Final = 5.0
-"""For so long a file that holds no key may only be half written."""
+"""How long the file may be unusable before that is reported, because a platform may be in the middle of writing it."""
 
 
 class KeyFile:
-    """One server's view of the file. A variable cannot change and a pipe cannot be read twice, so neither is followed.
+    """Notices a new key in the file. key_actor.py calls `read_if_changed` at intervals, and reports `error`.
 
+    path: the value of --backup-key. Only a regular file is followed, because a variable (`env:NAME`) cannot change and
+    a pipe cannot be read twice.
     load: reads the key, or raises KeyFileError.
     """
 
@@ -28,8 +30,9 @@ class KeyFile:
         """The file's metadata when its key was last read, by which a change is noticed; None if it has to be read
         again."""
         self._failing_since = inf
+        """When the present run of failed reads began; `inf` if the last read worked."""
         self.error = ""
-        """Why the file has held no usable key for a while."""
+        """Why the file has held no usable key for WRITING_S or longer; otherwise ""."""
 
     def read_if_changed(self, now: float) -> BackupKey | None:
         """The key in the file, if the file is usable and has changed since the last call."""

@@ -18,9 +18,14 @@ def first_wait_s(
 ) -> float:
     """How long a new leader waits before its first backup.
 
-    It does not wait after a final backup, which would otherwise pass for complete while the cluster takes writes again.
-    Nor does it wait if the latest backup is another cluster's, unless it ships its changes. The log then leads on from
-    that backup, so a successor that keeps crashing does not upload a base at each start.
+    Usually it waits until the latest backup is `every_s` old. It does not wait in these cases:
+
+    - There is no backup, or the latest is dated in the future.
+    - The latest is a *final* backup, which a cluster makes as it stops. That backup would otherwise pass for complete
+      while the cluster takes writes again.
+    - The latest is another cluster's, and this cluster does not upload its changes between backups (`ships`). If it
+      does, those changes lead on from the other cluster's backup. So a cluster that has restored that backup, and keeps
+      crashing, does not upload the whole store at each start.
     """
     if latest is None or latest.is_final or not (ships or latest.is_of(cluster_id)):
         return 0.0
@@ -29,7 +34,10 @@ def first_wait_s(
 
 
 def next_wait_s(every_s: float, took_s: float) -> float:
-    """The pause after a backup. A store too large for its interval is still left alone half of the time."""
+    """The pause after a backup, which is usually the rest of the interval.
+
+    A slow backup is followed by a pause as long as itself, up to `every_s`, so that backups never run back to back.
+    """
     return max(every_s - took_s, min(took_s, every_s))
 
 

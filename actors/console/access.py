@@ -1,7 +1,7 @@
-"""Access to the console: only the server's own user and root may use it, and no web page in their browser.
+"""Access to the console: only the server's own user and root may use it, and other sites in their browser may not.
 
-- The web page answers to loopback names alone, refuses requests from pages of other sites, and asks for its secret.
-  The command `web` shows an address with the secret; a cookie keeps it from then on.
+- The console's web page answers only to loopback names, refuses requests from pages of other sites, and asks for its
+  secret.  The command `web` shows an address with the secret; a cookie keeps it from then on.
 - A browser would send any text to the telnet port, in the body of a form.  So a connection there has to speak telnet
   from its first byte.
 
@@ -43,7 +43,8 @@ async def _make_page(monitor: Any) -> web.Application:
 
 
 def _check(page: Address, secret: str) -> Middleware:
-    # Cookies are shared by all ports of a host.
+    """A middleware that makes the web page's checks.  page: the address at which the page listens."""
+    # The name includes the port, because a browser shares cookies among all ports of a host, and so among its consoles.
     cookie = f"quorate-console-{page.port}"
 
     @web.middleware
@@ -98,7 +99,7 @@ class _Connections(set[TelnetConnection]):
                 with suppress(OSError):
                     connection.conn.send(f"{why}\r\n".encode())
                 connection.close()
-            elif data.startswith(b"\xff"):  # A telnet command, as the answers to the server's first questions are.
+            elif data.startswith(b"\xff"):  # A telnet client first negotiates options, and 0xff begins those commands.
                 connection.feed = take  # type: ignore[method-assign]
                 take(data)
             else:

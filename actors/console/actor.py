@@ -38,7 +38,11 @@ log = logger("quorate.console")
 
 
 class ConsoleActor(Actor):
-    """Owns the console's thread."""
+    """Owns the console's thread.
+
+    server: the server's name, for the prompt.  is_for_own_user: the telnet port checks which system user connects.
+    That check is off, for example, on a server that has no cluster key and runs with --insecure.
+    """
 
     def __init__(self, context: Context, server: str, first_port: int, *, is_for_own_user: bool = True) -> None:
         super().__init__(context)
@@ -52,7 +56,7 @@ class ConsoleActor(Actor):
         check_console_ports(self._first_port)
         monitor = await in_thread(self._make_monitor, asyncio.get_running_loop(), timeout_s=START_TIMEOUT_S)
         await in_thread(monitor.start, timeout_s=START_TIMEOUT_S)
-        # `stacktrace` shows the thread that called start(), unless it is told that of the server's loop.
+        # The command `stacktrace` would show the thread that called `start`.  It has to show the server's event loop.
         monitor._event_loop_thread_id = threading.get_ident()
         self._monitor = monitor
         # A child that the program forks closes the labelled sockets, so that it does not keep these ports taken.
@@ -88,10 +92,11 @@ class ConsoleActor(Actor):
 async def in_thread(function: Callable[..., T], *args: Any, timeout_s: float) -> T:
     """Run a blocking function in a daemon thread.  Raises TimeoutError when it does not end in time.
 
-    The event loop's executor would be joined at the end of the process, and a console that hangs must not delay that.
+    `asyncio.to_thread` will not do, because the process waits for those threads when it exits, and a console that hangs
+    must not delay the exit.
     """
     done: Future[T] = Future()
-    # From now on a timeout cannot cancel it, so that the thread can always set it.
+    # A running future cannot be cancelled by the timeout, so the thread can still set its result when it ends late.
     done.set_running_or_notify_cancel()
 
     def run() -> None:

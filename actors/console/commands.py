@@ -5,9 +5,10 @@ Only the console actor imports this module, since aiomonitor takes a third of a 
 1. The commands run in aiomonitor's thread, and never touch the server's state.  They run an operation on the server's
    event loop, with a time limit, so that the console answers even while that loop is blocked.
 2. A command has to report that it has finished, or the console hangs.  `on_server` does that.
-3. Enter on an empty line repeats the last command.  So `kill-actor` names an incarnation: repeated, it does nothing.
-4. aiomonitor's command group is global to the process.  So the commands are added once, and find their server in the
-   context.
+3. Enter on an empty line repeats the last command.  So `kill-actor` names an *incarnation*, the number that rises
+   with each restart of an actor.  If you repeat `kill-actor raft@1`, it does not kill the restarted `raft@2`.
+4. aiomonitor's command group is global to the process.  So the commands are added once, and find their server's
+   `NodeMonitor` in click's `context.obj`.
 """
 
 from __future__ import annotations
@@ -39,6 +40,8 @@ Operate = Callable[[str, Mapping[str, Any]], Awaitable[Any]]
 """Runs an operation of the gateway, given its name and arguments, on the server's event loop."""
 
 Ask = Callable[..., Awaitable[str]]
+"""The body of a command, such as `members`.  It takes the `NodeMonitor` and the command's arguments, and returns the
+text to print.  Its docstring is the command's help."""
 
 
 class NodeMonitor(Monitor):
@@ -85,7 +88,7 @@ class NodeMonitor(Monitor):
     async def answer(self, op: str, **arguments: Any) -> Any:
         """Run an operation, from the console's event loop.  Raises TimeoutError when the server is too busy.
 
-        The texts in the answer are escaped, since those of others could move the cursor.
+        The texts in the answer are escaped, because a name or a tag could hold control characters for the terminal.
         """
         answer = await asyncio.wait_for(asyncio.wrap_future(self.on_server_loop(op, arguments)), ANSWER_TIMEOUT_S)
         return with_texts(answer, escaped)
@@ -115,7 +118,7 @@ def on_server(ask: Ask) -> Callable[..., None]:
 
 
 def complete_actor(context: click.Context, parameter: click.Parameter, incomplete: str) -> list[str]:
-    """The actors as NAME@INCARNATION; none when the server is too busy."""
+    """Complete the argument of `kill-actor` as NAME@INCARNATION.  It offers nothing if the server is too busy."""
     monitor = cast("NodeMonitor | None", current_monitor.get(None))
     if monitor is None:
         return []
@@ -183,5 +186,5 @@ def register_commands() -> None:
 
 def _register(name: str, ask: Ask) -> None:
     if name not in monitor_cli.commands:
-        # The command gets the arguments that click.argument has noted on the coroutine through wraps().
+        # `click.argument` notes an argument on the coroutine, and `wraps` in `on_server` copies it to the command.
         monitor_cli.command(name=name)(custom_help_option(on_server(ask)))

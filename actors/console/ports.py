@@ -1,6 +1,7 @@
-"""The console's three ports, which each server with a console checks before it does anything else.
+"""Checks that the console's ports are free.  They are three in a row: for telnet, the web page and a Python prompt.
 
-This module imports nothing of aiomonitor, which takes longer to import than all that a server needs to join a cluster.
+A server with a console checks them before it does anything else.  So this module imports nothing of aiomonitor, which
+takes longer to import than all that a server needs to join a cluster.
 """
 
 from __future__ import annotations
@@ -20,11 +21,11 @@ class ConsoleError(QuorateError):
 
 
 def check_console_ports(first_port: int) -> None:
-    """Raise ConsoleError when one of the console's three ports cannot be bound; 0 is for no console.
+    """Raise ConsoleError when one of the console's three ports cannot be bound.  A `first_port` of 0 means no console.
 
     aiomonitor itself would wait for ever on a taken web port, be silently absent on a taken telnet port, and share a
-    web port with another server that has it.  The port of the Python prompt is checked, too: a later release may use
-    it.
+    web port with another server that has it.  The Python prompt is off, but its port is checked too, because a later
+    release may use it.
     """
     for port in range(first_port, first_port + CONSOLE_PORTS) if first_port else ():
         error = why_not_free(Address(CONSOLE_HOST, port))

@@ -72,6 +72,7 @@ class EtcdActor(HttpActor):
         await super().on_start()
 
     async def _on_finish(self, msg: Finish, sender: Sender) -> Json:
+        """The server is about to stop, so tell the clients of both protocols to make their next calls elsewhere."""
         self._json.is_stopping = True
         if self._grpc is not None:
             self._grpc.finish()

@@ -50,7 +50,12 @@ def end_of(prefix: bytes) -> bytes:
 
 
 class EtcdCaller(Caller):
-    """The client of one call of etcd's API.  needs_leader: it wants an error from a server that knows no leader."""
+    """The client of one call of etcd's API.  needs_leader: it wants an error from a server that knows no leader.
+
+    The base class has `grant`, which looks up the token, and `require`, which checks a role for some keys.  Both raise
+    what `error` returns.  On a server without tokens they let everybody in, unless the server `is_for_own_user`, which
+    restricts it to its own system user and root.
+    """
 
     is_json = False
     """Set for a stream in JSON, whose events take more memory."""
@@ -69,7 +74,7 @@ class EtcdCaller(Caller):
         self.needs_leader = needs_leader
 
     def error(self, reason: DenialReason, why: str) -> EtcdError:
-        """etcd's own error: its clients recognize the text."""
+        """The exception for a refusal.  Where etcd has an error for it, `why` is dropped: clients match etcd's text."""
         if reason is DenialReason.OTHER_USER:
             return EtcdError(errors.PERMISSION_DENIED, f"quorate: {why}")
         return EtcdError(*_ERRORS[reason])
@@ -83,18 +88,22 @@ class EtcdCaller(Caller):
     def require_if_closed(self) -> None:
         """Require a token, or the server's own user, if this server is closed to strangers.  Raises EtcdError.
 
-        This is for a method that anybody may call on a server that is not closed.
+        This is for a method that usually needs no token.  A *closed* server tells a caller without a token only whether
+        it is healthy.
         """
         if self.admission.is_closed or self.admission.is_for_own_user:
             self.require("read")
 
     def check(self, role: Role, *requests: Any) -> None:
-        """Raise EtcdError unless it has this role for all keys of these requests to the store."""
+        """Raise EtcdError unless the caller has this role for all keys of these requests to the store."""
         if self.admission.tokens is not None:
             self.require(role, [key for request in requests for key in keys_in(request)])
 
     def lease_rights(self) -> Rights | None:
-        """The rights to send with a request that may use leases; None without tokens, or if the store takes none."""
+        """The token's name and prefixes, to send with a request that may use leases, since only the store can judge it.
+
+        Returns None without tokens, or if the server runs a program's own state machine instead of the built-in store.
+        """
         return self.rights() if self.admission.tokens is not None and store_checks(self.admission.identity) else None
 
 

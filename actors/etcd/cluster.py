@@ -30,8 +30,8 @@ if TYPE_CHECKING:
     from actors.etcd.auth import EtcdCaller
 
 API_VERSION: Final = "3.5.24"
-"""The release of etcd whose API this is.  Clients choose paths and features by it: Kubernetes asks for progress
-only from 3.5.13 on."""
+"""The release of etcd whose API this is.  Clients choose paths and features by it.  For example, Kubernetes asks a
+watch for its progress only from 3.5.13 on."""
 
 
 class ClusterService:
@@ -108,6 +108,7 @@ class ClusterService:
         """Get a checksum of this server's keys at a revision.  Compare it only with other Quorate servers."""
         now = await self._backend.revisions()
         # In etcd's API, the range from b"\0" to b"\0" is all keys.
+        # They are read from this server's own copy, in pages of 1,000 that are all at the same revision.
         query = RangeRequest(b"\0", b"\0", 1_000, request.revision or now.revision, serializable=True)
         checksum = 0
         while True:
@@ -134,7 +135,10 @@ class ClusterService:
 
 
 def _member(row: dict[str, Any]) -> m.Member:
-    """A row of `members` as etcd's message.  Each server announces its URL for etcd's clients in a tag of gossip."""
+    """A row of `members` as etcd's message, in which a standby is a learner.
+
+    Each server announces its URL for etcd's clients in a tag of gossip.
+    """
     urls = [row["tags"][ETCD_TAG]] if ETCD_TAG in row["tags"] else []
     return m.Member(number_of(row["id"]), row["name"], [f"tcp://{row['address']}"], urls, row["role"] == "standby")
 

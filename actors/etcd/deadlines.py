@@ -21,8 +21,8 @@ if TYPE_CHECKING:
     from actors.etcd.auth import EtcdCaller
 
 MARGIN_S: Final = 0.1
-"""No lock is granted this close to a deadline, or in the last tenth of a shorter time-out.  The client's own deadline
-is earlier than the server's, and the answer has yet to travel."""
+"""No lock is granted this close to a deadline, because the client's own deadline is earlier than the server's, and the
+answer has yet to travel.  For a time-out below one second, the margin is a tenth of the time-out."""
 
 _JSON_TIMEOUT: Final = re.compile(r"([0-9]{1,18})([HMSmun])")
 _NO_LIMIT: Final = nullcontext()

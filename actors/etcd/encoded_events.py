@@ -27,12 +27,12 @@ from storage.kv.messages.etcd_protocol import ResponseHeader
 from storage.kv.state.history import LEFT_OUT, KeyChange
 
 FRAGMENT_BYTES: Final = 1 << 20
-"""A watcher with the option `fragment` gets larger news in several responses."""
+"""If a watcher has the option `fragment`, news beyond this size are split into several responses."""
 
 _CHANGE_BYTES: Final = 200
 """About what a change takes beside its key and records."""
 _WATCH_ID_TAG: Final = 2 << 3
-"""In protobuf: field 2, a varint."""
+"""The byte that begins `watch_id` in protobuf.  It has the field's number, 2, and three zero bits for a varint."""
 
 _Encode = Callable[[WatchResponse], bytes]
 
@@ -71,7 +71,7 @@ class EventBatch:
 
     @property
     def lacks_records(self) -> bool:
-        """Whether the store has left out a record that `prev_kv` asks for."""
+        """Whether the store's answer had no room for a record that `prev_kv` asks for.  feed.py then asks again."""
         return self._prev_kv and any(change.before == LEFT_OUT for change in self._changes)
 
     def after(self, revision: int) -> EventBatch:
@@ -102,7 +102,7 @@ class EventBatch:
 
 
 class Fanout(Struct):
-    """Responses with events that leave on one stream together.  deliveries: a watch's id, and its news."""
+    """Responses with events that leave on one stream together.  deliveries: pairs of a watch's id and its news."""
 
     header: ResponseHeader
     deliveries: list[tuple[int, EventBatch]]

@@ -11,11 +11,13 @@ serve it.  The store's *history* is its record of past changes, and a *record* i
 1. Watchers with the same range and options are a group, and get the same `EventBatch`.
 2. A group keeps its news until all its watchers have taken them.  A watcher has only a revision, and no queue.
 3. All groups together keep at most HELD_BYTES_MAX.  Beyond that, the group that has kept news longest loses its oldest.
-4. A watcher from before its group's news is behind.  It reads the store's history in steps, until it has reached them.
-5. If the history drops changes before the feed has read them, all watchers are behind.  The store knows for each
-   whether it has missed any.
-6. The store leaves out the records before the changes of a very large revision.  A watcher that wants those falls
-   behind, and reads that revision for its own range.
+4. A busy watcher is *behind* if it needs changes that are older than its group's news.  It reads the store's history in
+   steps, until it has reached the news.
+5. If the history drops changes before the feed has read them, all watchers are behind.  Each then asks the store, which
+   knows whether a dropped change was in that watcher's span.
+6. The option `prev_kv` asks for each key's record from before its change.  For a very large revision, the store's
+   answer has no room for all of those.  A watcher that wants them falls behind, and reads that revision for its own
+   span.
 """
 
 from __future__ import annotations
@@ -57,6 +59,7 @@ _POLL_S: Final = 2.0
 _RETRY_S: Final = 0.1
 """The pause after the server has refused a query because it is overloaded."""
 _WAKES_PER_YIELD: Final = 64
+"""How many streams are woken before other tasks may run."""
 
 _decode: Decode[KeyChanges | Refusal] = decoder(KeyChanges | Refusal)
 _decode_own: Decode[KeyChanges | Failed] = decoder(KeyChanges | Failed)
@@ -70,7 +73,7 @@ class FeedStream(Protocol):
     """An ordered set.  The feed adds the watchers that were idle, and now have news or are behind."""
 
     def wake(self) -> None:
-        """Look at `due`, and at the feed's cursor."""
+        """Have the stream serve the watchers in `due`, and look at the feed's cursor again."""
 
     def fail(self, error: BaseException) -> None:
         """End with this error."""
@@ -215,9 +218,9 @@ class WatchFeed:
         size = 0
         while True:
             found = _decode_own(await self._backend.read_own_copy(encode(ChangesIn(span, revision - 1, len(changes)))))
-            if isinstance(found, Failed):
+            if isinstance(found, Failed):  # The history has dropped the revision.
                 raise EtcdError(*COMPACTED, found.revision + 1)
-            if found.revision < revision:  # the server applies its log anew
+            if found.revision < revision:  # This server's copy has gone back, because it is applying its log again.
                 raise EtcdError(*errors.TIMED_OUT)
             rest = [change for change in found.changes if change.revision == revision]
             # The next query skips the changes that have come with their records.
@@ -238,7 +241,7 @@ class WatchFeed:
     # --- the store's changes ------------------------------------------------------------------------------------------
 
     async def _run(self) -> None:
-        """Read until no watcher is left.  The last poll is not cancelled: the gateway would keep it anyway."""
+        """Read until no watcher is left.  The last query is not cancelled, because the gateway would keep it anyway."""
         try:
             while self._groups:
                 await self._read_on()
@@ -247,7 +250,7 @@ class WatchFeed:
                     stream.wake()
                     if number % _WAKES_PER_YIELD == 0:
                         await asyncio.sleep(0)
-        except Exception as error:  # each call reports it
+        except Exception as error:  # Each stream reports the error to its client.
             for stream in {watcher.stream for group in self._all_groups() for watcher in group.watchers}:
                 stream.fail(error)
         finally:
@@ -269,6 +272,7 @@ class WatchFeed:
             await asyncio.sleep(_RETRY_S)
 
     async def _changes(self, query: RawWatch) -> KeyChanges:
+        """Wait up to _POLL_S for changes.  If the history has dropped them, the EtcdError has a `compact_revision`."""
         answer = _decode(await self._backend.ask(WATCH, encode_payload(query), _POLL_S))
         if isinstance(answer, Refusal):
             raise EtcdError(answer.code, answer.message, answer.compact_revision)
@@ -277,6 +281,7 @@ class WatchFeed:
     def _spread(self, found: KeyChanges) -> None:
         """Turn changes into news for each group whose span they touch, and move the cursor."""
         made: dict[tuple[object, ...], EventBatch] = {}
+        # `added` measures the work of this call in bytes, and `is_cut` says that records are missing (rule 6).
         added, is_cut = 0, any(change.before == LEFT_OUT for change in found.changes)
         for span, changes in self._spans.by_span(found.changes).items():
             for options, group in self._groups[span].items():
@@ -286,7 +291,7 @@ class WatchFeed:
                 # Groups with different spans share one batch if they get the very same changes.
                 same = options, *map(id, changes)
                 news = made[same] = made.get(same) or EventBatch.of(changes, found.revision, *options)
-                # Changes that a filter has removed have still taken time.
+                # A batch that a filter has emptied counts too, because making it has taken time.
                 added += news.size or CHANGE_BYTES * len(changes)
                 if is_cut and news.lacks_records:
                     self._leave_behind(group, changes[0].revision, changes[-1].revision)
@@ -302,7 +307,7 @@ class WatchFeed:
         group.news.append(news)
         self._holders[group] = None
         self.size += news.size
-        if not group.busy:  # all its watchers begin later
+        if not group.busy:  # All its watchers start at later revisions, so none needs these news.
             self._drop_all(group)
 
     def _skip_to(self, revision: int) -> None:

@@ -8,6 +8,11 @@ A call such as `/etcdserverpb.KV/Range` usually gets a task, which takes these s
 4. Send it.  A large request or response first waits for room in the server's memory budget.
 
 The most frequent calls are answered without a task (grpc_direct.py).  A *unary* call has one request and one response.
+
+Each call has an `EtcdCaller`, which holds its rights and its reservations in the memory budget: `caller.body` for the
+request, and `caller.answer` for the response.  `take` reserves at once or returns False, and `wait` waits for room.  Up
+to FREE_BYTES need no reservation.  `caller.send` drops a client that stops reading, and `with caller:` ends the call if
+its token loses its rights.
 """
 
 from __future__ import annotations
@@ -59,12 +64,13 @@ class GrpcApi:
         self._connections: WeakSet[GrpcConnection] = WeakSet()
         self._codecs: dict[Rpc, Codec] = {}
         for method in METHODS:
-            with suppress(KeyError):  # it is refused, or for JSON alone
+            with suppress(KeyError):  # The method has no protobuf messages, as it is refused or only for JSON.
                 self._codecs[method] = Codec(method)
         self._methods = {
             method.route.encode(): method for method in METHODS if method in self._codecs or method.instead
         }
-        """The methods by their path.  Those that are always refused need no codec, and are listed for their advice."""
+        """The methods by their path.  Those that are always refused need no codec.  They are listed so that their error
+        can say what to do `instead`."""
         self._calls = Slots()
         """Counts each client's open calls."""
         self._direct = DirectCalls(services, self._calls, self._repeat)
@@ -109,6 +115,7 @@ class GrpcApi:
         """Decide who serves a call whose headers have arrived, or end it at once."""
         connection, path = call.connection, call.headers.get(b":path")
         # A connection beyond the port's limit serves only health checks, and is then told to go away.
+        # `heard` reports that only for the first call, so the connection has to remember it.
         connection.is_refused |= self._port.heard(connection.transport)
         if not call.is_grpc:
             call.start(self._serve_json)
@@ -133,7 +140,7 @@ class GrpcApi:
             if self._direct.begin(call, caller, self._codecs[method]):
                 return True
         except EtcdError:
-            pass  # the usual way finds the same refusal
+            pass  # `_serve` will find the same refusal, and report it.
         if caller is not None:
             caller.release()
         return False
@@ -176,6 +183,7 @@ class GrpcApi:
             self._health_calls.release(host)
 
     async def _serve(self, call: GrpcCall) -> None:
+        """Serve a call of one of etcd's methods in its task.  The other docstrings call this the usual way."""
         path = call.headers.get(b":path", b"")
         method = self._methods.get(path)
         if method is None:
@@ -210,6 +218,7 @@ class GrpcApi:
             answering = trace(method, call.headers.items(), answering)
         response = await answering
         del request  # a slow reader must not keep it in memory
+        # Only the first keys of such a range are in memory, and the rest is read from the store as it is sent.
         if type(response) is LongRange:
             await _send_in_parts(call, caller, codec, response)
             return
@@ -224,6 +233,7 @@ class GrpcApi:
             await caller.send(call, call.send(message))
 
     async def _stream(self, call: GrpcCall, method: Rpc, caller: EtcdCaller) -> None:
+        # A client that streams requests can send them faster than they are read, so those bytes need a reservation.
         if method.kind is not MethodKind.SERVER_STREAM:
             call.count_unread(_window(caller))
         requests, encode = self._requests(call, method, caller), self._codecs[method].encode
@@ -265,6 +275,7 @@ async def _only_message(call: GrpcCall, caller: EtcdCaller, bytes_max: int) -> b
         message = await call.read(size)
     else:
         message = await _in_time(call.read(size))
+    # Nobody reads what the client sends after its one request, but those bytes take memory until the call ends.
     if stream.unread or not stream.is_whole:
         call.count_unread(_window(caller))
     return message
@@ -286,6 +297,7 @@ async def _in_time(reading: Awaitable[bytes]) -> bytes:
 
 async def _send_in_parts(call: GrpcCall, caller: EtcdCaller, codec: Codec, found: LongRange) -> None:
     """Stream a long range.  It is read twice, because a gRPC message begins with its length."""
+    # The store would let go of the range's revision after the first pass, unless it is told of the second.
     await found.keep_view()
     size = sum([len(codec.encode(part)) async for part in found.parts()])
     if size > limits.ANSWER_BYTES_MAX:

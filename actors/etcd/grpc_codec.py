@@ -51,7 +51,7 @@ class Codec:
         return self._response(**_as_dict(response)).SerializeToString()
 
     def _reader(self, kind: type[Struct], descriptor: Any) -> _Reader:
-        """A function that converts a message of this kind.  A transaction contains its own kind."""
+        """A function that converts a message of this kind.  It may be recursive, since transactions can be nested."""
         if kind in self._readers:
             return self._readers[kind]
         # For each field of protobuf, this has the Struct's name for it and its converter, or None if it needs none.
@@ -80,7 +80,7 @@ class Codec:
         self._items += len(items)
         if self._items > _ITEMS_MAX:
             raise EtcdError(*TOO_MANY_OPS)
-        return [*map(convert, items[:])]  # without the slice, protobuf would end each list by an IndexError
+        return [*map(convert, items[:])]  # Without the slice, iterating would cost an IndexError for each list.
 
 
 def _as_dict(struct: Struct) -> dict[str, Any]:

@@ -8,6 +8,9 @@ The rights and limits are the same on both ways.  A call that is refused, or wou
 store, is left for the usual way.  Its request stays in the stream's buffer for that.  So a call can even be *repeated*
 on the usual way after its result has come, as long as it has changed nothing.  For example, a get is repeated if its
 value finds no room in the server's memory budget.
+
+The `EtcdCaller` of a call holds its reservations in that budget: `body` for the request, `result` for what the store
+may return, and `answer` for the response.  `take` reserves at once or returns False, and `wait` waits for room.
 """
 
 from __future__ import annotations
@@ -86,9 +89,11 @@ class DirectCall:
     """One call on the short way.  It keeps its slot until the store has answered, even if its client gives up."""
 
     _is_done = _is_read = _lacks_failure = False
-    """`_lacks_failure` says that the transaction was sent without its branch for a failed comparison."""
+    """`_is_read` is set for a get.  `_lacks_failure` says that a transaction was sent without its branch for a failed
+    comparison."""
     _revision_min = 0
-    """A read from this server's own copy is repeated if it is older than this, the server's latest response."""
+    """For a read from this server's own copy, the highest revision that the server had reported when the read began.
+    An older result is not sent, because a client must not see revisions go back.  It is 0 for other calls."""
 
     def __init__(self, calls: DirectCalls, call: GrpcCall, caller: EtcdCaller, client: str, codec: Codec) -> None:
         self._calls = calls
@@ -116,7 +121,8 @@ class DirectCall:
         try:
             caller.count()
             batcher.enter(item, self)
-        except EtcdError as error:  # the usual way would count it again
+        except EtcdError as error:
+            # The call is refused here, because the usual way would count it against the rate limit a second time.
             self.set_exception(error)
             return
         caller.is_under_way = True
@@ -171,7 +177,8 @@ class DirectCall:
             self._repeat()
             return
         if self._is_read and (size := answer_bytes(response.kvs)) > FREE_BYTES and not self._caller.answer.take(size):
-            self._repeat(size)  # a thousand waiting calls must not keep a thousand copies
+            # The value is dropped and read again later, so that a thousand waiting calls do not keep a thousand copies.
+            self._repeat(size)
             return
         self._calls.backend.sign(response.header)
         message = self._codec.encode(response)

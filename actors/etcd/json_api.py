@@ -51,7 +51,7 @@ if TYPE_CHECKING:
     from transport.address import Address
 
 BODY_BYTES_MAX: Final = COMMAND_BYTES_MAX * 3 // 2
-"""The largest command in base64, and room for names."""
+"""Enough for the largest command, which base64 makes a third larger, and for the names of JSON's fields."""
 SHORT_BYTES_MAX: Final = 16 << 10
 """The size limit of a request in a stream, and of one that needs no token."""
 PAIRS_PER_YIELD: Final = 1_000
@@ -72,11 +72,15 @@ _STATUS: Final = {
 """HTTP's status for each of gRPC's codes.  Any other code is a 500."""
 _DECODERS: Final = {method.request: partial(decode, method.request) for method in METHODS}
 _BRACES: Final = re.compile(rb'"(?:[^"\\]|\\.)*+"?|[{}]', re.DOTALL)
-"""Finds braces, and strings, in which braces do not count."""
+"""Matches a brace or a string, so that the braces inside a string are skipped.  The last string may be unfinished."""
 
 
 class JsonApi:
-    """The handlers of one server.  bound, names: the hosts that requests may be meant for."""
+    """The handlers of one server.
+
+    bound, names: the port's address, and the other host names that a request may be meant for.  The actor sets
+    `is_stopping` when the server is about to stop, after which each response over HTTP/1 closes its connection.
+    """
 
     def __init__(self, services: Services, connections: Connections, bound: Address, names: Collection[str]) -> None:
         self.is_stopping = False
@@ -108,7 +112,10 @@ class JsonApi:
         return response
 
     async def answer(self, exchange: HttpExchange, is_over: bool) -> SmallResponse | None:
-        """The reply to any request; None if it is written already.  is_over: beyond the limit of connections."""
+        """The reply to any request, or None if the handler has written it to the exchange already.
+
+        is_over: the connection is beyond the port's limit, so it may only ask for the health and the metrics.
+        """
         request = exchange.request
         path = request.path
         handler = self._routes.get((request.method, path))
@@ -196,7 +203,11 @@ class JsonApi:
             self._counts.streams.release(client)
 
     async def _version(self, exchange: HttpExchange) -> SmallResponse:
-        """Clients ask for the API's version before they log in, so a closed server tells that too."""
+        """Tell anybody the API's version, because clients ask for it before they log in.
+
+        Quorate's own release is hidden from a caller who `is_shut_out`, which means that the server is closed to
+        strangers, and the caller has no valid token or is another system user.
+        """
         release = {} if self._caller(exchange).is_shut_out else {"quorate": __version__}
         return SmallResponse(dumps({"etcdserver": API_VERSION, "etcdcluster": API_VERSION, **release}))
 
@@ -273,7 +284,7 @@ async def _write_lines(exchange: HttpExchange, caller: EtcdCaller, message: Any)
 
 
 async def _parts(found: LongRange) -> AsyncIterator[bytes]:
-    """A long range as JSON, made as it is taken."""
+    """A long range as one JSON object, in pieces.  Each piece is made only when the previous one has been taken."""
     # The closing brace is cut off, so that the keys can follow.
     yield dumps(plain(replace(found.head, kvs=[])))[:-1] + b',"kvs":['
     comma, has_more = b"", False
@@ -329,7 +340,7 @@ async def _requests(method: Rpc, exchange: HttpExchange, caller: EtcdCaller) -> 
         if len(rest) > SHORT_BYTES_MAX:
             raise EtcdError(*TOO_LARGE)
         await asyncio.sleep(0)
-    # The deadline is still set if the body has held no request.
+    # The deadline is still set if the body has held no request.  That is allowed only if the request has no fields.
     if deadline and not rest and method.request is Empty:
         yield Empty()
     elif rest or deadline:

@@ -42,7 +42,8 @@ BYTES_PER_READ: Final = 16 << 10
 _WRITE_BYTES: Final = 64 << 10
 """Output of this size is written at once.  Less waits for the next iteration of the event loop, to share a write."""
 _UNREAD_BYTES_MAX: Final = 256 << 10
-"""Reading pauses while a client leaves more than this unread: pings and refusals bypass flow control."""
+"""The server stops reading from a client that leaves more output than this unread.  The windows alone do not bound the
+output, because they do not apply to refusals and to the replies to pings."""
 _PING_BYTES: Final = HEAD_BYTES + 8
 _PING_DELAY_S: Final = 0.02
 """How long the reply to a ping may wait for an answer that it can join."""
@@ -84,9 +85,11 @@ class GrpcCall:
     """One call: its headers, and its bytes in both directions."""
 
     task: asyncio.Task[None] | None = None
+    """The task that serves the call.  It is None before `start` and after the task's end."""
     _has_begun = False
     """Whether the headers of the response are sent."""
     _sent = 0
+    """The bytes of the response that `send_frame` has sent."""
     _arrival: asyncio.Future[None] | None = None
     """What the task waits for while it needs more bytes of the request."""
     _room: MemoryReservation | None = None
@@ -131,7 +134,7 @@ class GrpcCall:
             await self._arrival
 
     def take_unread(self) -> bytes:
-        """The bytes that have come."""
+        """Take the bytes of the request that have come, without waiting for more."""
         data = self.connection.h2.read(self.stream, len(self.stream.unread))
         self._reserve_unread()
         return data or b""
@@ -160,6 +163,7 @@ class GrpcCall:
             raise asyncio.CancelledError
 
     def _reserve_unread(self) -> bool:
+        """Resize the reservation to the unread bytes, if they are counted.  Returns False if they do not fit."""
         return self._room is None or self._room.take(len(self.stream.unread))
 
     # --- the response -------------------------------------------------------------------------------------------------
@@ -197,7 +201,7 @@ class GrpcCall:
             self.connection.flush_soon()
 
     async def send_more(self, part: bytes) -> None:
-        """Go on with a response."""
+        """Send further bytes of a response, without adding a prefix.  This waits while the client has no room."""
         rest = memoryview(part)
         while size := self.send_frame(rest):
             rest = rest[size:]
@@ -206,7 +210,7 @@ class GrpcCall:
             await self.connection.send_later(self, rest)
 
     def send_frame(self, data: memoryview) -> int:
-        """Send the first frame of these bytes if the client has room.  Returns its size."""
+        """Send the first frame of these bytes if the client has room.  Returns its size, or 0 if none was sent."""
         connection = self.connection
         if not data or connection.is_paused or not self.stream.is_open:
             return 0
@@ -217,7 +221,7 @@ class GrpcCall:
         return size
 
     def end(self, code: int = 0, message: str = "") -> None:
-        """End the response with gRPC's status.  Plain HTTP has none, and can only be cut off."""
+        """End the response with gRPC's status.  A call in JSON has no such status, so it is cut off if still open."""
         if not self.stream.is_open:
             return
         if not self.is_grpc:
@@ -244,7 +248,7 @@ class GrpcCall:
 
         The server's watch for slow readers (actors/gateway/admission/memory.py) calls this now and then, and calls
         `drop` if the value stays the same for too long.  A call that only waits behind others must not be dropped, so
-        it then takes the progress of its connection for its own.
+        for such a call the value follows the progress of the whole connection.
         """
         connection, transport, sent = self.connection, self.connection.transport, self._sent
         if transport.is_closing():
@@ -255,7 +259,7 @@ class GrpcCall:
             on_its_way = bytes_queued(fd) + transport.get_write_buffer_size()
             self._stalled_at = sent, connection.sent, acknowledged + on_its_way
         if connection.is_paused:
-            # If the kernel does not count bytes, the only sign is that it takes more of them.
+            # `acknowledged` is 0 if the kernel does not count it.  Then the bytes that the kernel has taken must do.
             return acknowledged or connection.sent - transport.get_write_buffer_size()
         # On a slow link the client cannot open the window before the bytes on their way have arrived.
         arrived = min(acknowledged, self._stalled_at[2])
@@ -263,7 +267,10 @@ class GrpcCall:
         return arrived, sent if connection.h2.send_window > 0 else connection.sent
 
     def drop(self) -> str:
-        """End this call, and the connection too unless its other calls are being read.  Returns the client's host."""
+        """End the call of a client that does not read.  Returns the client's host.
+
+        If no other call has sent anything since this one stalled, the whole connection is closed.
+        """
         if self.connection.sent == self._stalled_at[1]:
             self.connection.transport.abort()
         else:
@@ -273,7 +280,7 @@ class GrpcCall:
     # --- its task -----------------------------------------------------------------------------------------------------
 
     def keep_deadline(self) -> bool:
-        """End a new call when its `grpc-timeout` is over.  Returns False if it has ended at once."""
+        """Set a new call's deadline from its `grpc-timeout`.  If that is 0 or malformed, end it and return False."""
         stream, connection = self.stream, self.connection
         if stream.timeout_s <= 0:
             self.end(*(_BAD_TIMEOUT if stream.timeout_s == BAD_TIMEOUT else PAST_DEADLINE))
@@ -291,7 +298,7 @@ class GrpcCall:
         return task
 
     def cancel(self) -> None:
-        """Cancel its task, once: a second time would interrupt a call that gives its lock up."""
+        """Cancel its task, but only once, because a second time would interrupt a call that is giving its lock up."""
         if self.task is not None and not self.task.cancelling():
             self.task.cancel()
 
@@ -312,7 +319,7 @@ class GrpcCall:
             self.end(UNKNOWN, "quorate: the call failed: see the server's log")
 
     def _ended(self, _task: object) -> None:
-        self.task = None  # a cancelled one holds its frames, and they hold this call
+        self.task = None  # This breaks a cycle: a cancelled task holds its stack frames, and they hold this call.
         del self.connection.calls[self.stream.id]
         if self._room:
             self._room.release()
@@ -337,14 +344,15 @@ class GrpcConnection(asyncio.BufferedProtocol):
         self.is_paused = False
         """Whether the socket takes no more."""
         self.is_refused = False
-        """Whether it is beyond the limit of connections."""
+        """Whether it is beyond the limit of connections.  actors/etcd/grpc_api.py sets this, and refuses the calls."""
         self._begin = begin
         self._throttle = throttle
         self._buffer = memoryview(bytearray(BYTES_PER_READ))
         self._blocked: dict[GrpcCall, tuple[memoryview, asyncio.Future[None]]] = {}
         """The calls that wait for room, with their unsent bytes.  The next to send comes first."""
         self._rests = self._is_flush_due = self._is_late_flush_due = self._is_closing = False
-        """`_rests` says that reading is paused because the host has used up its share of the time."""
+        """`_rests` says that reading is paused because the host has used up its share of the time.  The two flags for
+        flushes say that one is scheduled, and `_is_closing` says that `close` has run or is scheduled."""
         self._pinged_at = 0.0
         self.heard_at = self.loop.time()
         """When the client last sent bytes, or made room in a full socket."""
@@ -418,7 +426,7 @@ class GrpcConnection(asyncio.BufferedProtocol):
                 self._begin(GrpcCall(self, stream))
         if self._blocked and self.h2.has_new_room:
             self._send_blocked()
-        # The only output has the size of the reply to a ping, and an answer is likely to follow soon.
+        # If the only output seems to be the reply to a ping, it waits for the answer that is likely to follow soon.
         if news and len(self.h2.output) == _PING_BYTES:
             self._flush_late()
         else:
@@ -471,7 +479,11 @@ class GrpcConnection(asyncio.BufferedProtocol):
             self.transport.resume_reading()
 
     def _check_idle(self) -> None:
-        """Close an idle connection.  Ping one whose calls wait: a dead client must not keep its watches."""
+        """Close a connection whose client has been silent for IDLE_S.
+
+        If it has open calls, it first gets a ping, because a watch may be quiet for long, but a dead client must not
+        keep its watches.
+        """
         silent_s = self.loop.time() - self.heard_at
         self._timer = self.loop.call_later(IDLE_S - silent_s if silent_s < IDLE_S else IDLE_S, self._check_idle)
         if silent_s < IDLE_S:
@@ -489,7 +501,7 @@ class GrpcConnection(asyncio.BufferedProtocol):
     # --- writing ------------------------------------------------------------------------------------------------------
 
     async def send_later(self, call: GrpcCall, data: memoryview) -> None:
-        """Return when the client has had room for these bytes."""
+        """Queue these bytes for `_send_blocked`, and wait until it has sent all of them."""
         sent = self.loop.create_future()
         self._blocked[call] = data, sent
         del data
@@ -524,7 +536,10 @@ class GrpcConnection(asyncio.BufferedProtocol):
             self.loop.call_soon(self._flush_due)
 
     def flush_answer(self) -> None:
-        """Write the end of a call, at once if no other could join it.  A leaving connection closes after its last."""
+        """Write the end of a call.  That happens at once if no other call is open, whose answer could share the write.
+
+        After `go_away`, the end of the last call also closes the connection.
+        """
         if self.h2.streams:
             self.flush_soon()
             return
@@ -532,7 +547,7 @@ class GrpcConnection(asyncio.BufferedProtocol):
         if self.h2.is_leaving and not self._is_closing:
             self._is_closing = True
             self._timer.cancel()
-            # Not at once: closing a socket with unread bytes makes the client's system drop our last answers.
+            # This waits, because closing a socket with unread bytes makes the client's system drop the last answers.
             self._timer = self.loop.call_later(1.0, self.close)
 
     def _flush_late(self) -> None:
@@ -553,6 +568,6 @@ class GrpcConnection(asyncio.BufferedProtocol):
         """Write now."""
         output = self.h2.take_output()
         if self.transport.is_closing():
-            self.is_paused = True  # or a long answer would be made to its end
+            self.is_paused = True  # Otherwise the rest of a long answer would be produced for nobody.
         elif output:
             self.transport.write(output)

@@ -38,7 +38,8 @@ _FIELD_BYTES: Final = 32
 """What HPACK counts for a field besides its name and value."""
 _TIMEOUT: Final = b"grpc-timeout"
 _TIMEOUT_NAME: Final = Encoder().encode([(_TIMEOUT, b"")])[1:-1]
-"""That name with its length, in Huffman's code.  Go's clients send another value with every call."""
+"""The bytes by which `decode` finds that field in a block: the name's length, and the name in Huffman's code.  The
+slice drops the first byte of the encoded field, and its empty value."""
 _WITH_NEW_NAME: Final = b"\x00", b"\x10", b"\x40"
 """The bytes with which a field begins whose name is spelled out (RFC 7541, section 6.2)."""
 _TABLE_SIZES: Final = range(0x20, 0x40)
@@ -81,7 +82,7 @@ class HeaderDecoder:
     def decode(self, block: bytes) -> tuple[HeaderBlock, float]:
         """The block, and the seconds of its `grpc-timeout`: `inf` for none, or BAD_TIMEOUT.  Raises ProtocolError.
 
-        Among the headers of a call of gRPC, that field may have lost its value.
+        Do not read `grpc-timeout` from the headers of a call of gRPC, because a cached block has an empty value there.
         """
         try:
             if self._has_table or not 0 < len(block) <= _CACHED_BYTES_MAX or block[0] in _TABLE_SIZES:
@@ -111,7 +112,11 @@ def header_block(headers: Mapping[str, str]) -> bytes:
 
 @lru_cache(maxsize=256)
 def _around_timeout(before: bytes, after: bytes) -> HeaderBlock | None:
-    """The block of a call of gRPC around its `grpc-timeout`.  None also if that name is inside another field."""
+    """Decode a block from its bytes before the name `grpc-timeout`, and those after that field's value.
+
+    Returns None if the block has to be decoded whole.  That is so if it is no call of gRPC, or if the bytes of the name
+    were found inside another field.
+    """
     # If the name really begins a field, `before` ends with just that field's first byte.
     *fields, begun = _fields(before) if before else [b""]
     if begun not in _WITH_NEW_NAME:
@@ -125,8 +130,8 @@ def _around_timeout(before: bytes, after: bytes) -> HeaderBlock | None:
 def _encoded_timeout(value: bytes) -> float:
     """The seconds of a timeout as HPACK encodes it, where the top bit of the first byte marks Huffman's code.
 
-    The cache pays because a client sends its time-out less the microseconds that it has taken itself, so the values
-    repeat.
+    A client sends its time-out minus the few microseconds that have passed since the call began.  So the value changes
+    with each call, but the same values come back often enough for a cache.
     """
     return _seconds(decode_huffman(value[1:]) if value[0] & 0x80 else value[1:])
 
@@ -170,7 +175,10 @@ def _is_allowed(field: tuple[bytes, bytes]) -> bool:
 
 
 def _is_target(pseudo: list[bytes], first: Headers) -> bool:
-    """Whether the pseudo-headers are those of a request, once each, and are the first fields."""
+    """Whether the pseudo-headers are those of a request, once each, and are the first fields.
+
+    pseudo: their names, in order.  first: as many fields from the start of the block.
+    """
     if pseudo != [*first] or not all(first[name] for name in pseudo if name != b":authority"):
         return False
     if first.get(b":method") == b"CONNECT":
@@ -208,7 +216,7 @@ def _fields(block: bytes) -> Iterator[bytes]:
 
 
 def _integer(block: bytes, at: int, mask: int) -> tuple[int, int]:
-    """The integer that begins in these bits of a byte, and where it ends."""
+    """Read HPACK's integer that begins in the bits `mask` of `block[at]`.  Returns it, and the position after it."""
     number = block[at] & mask if at < len(block) else 0
     if number == mask:  # It goes on in the following bytes, with 7 bits in each (section 5.1).
         for count, byte in enumerate(block[at + 1 :]):

@@ -61,7 +61,12 @@ _SETTING_VALUES: Final = {frames.ENABLE_PUSH: range(2), frames.MAX_FRAME_SIZE: r
 
 
 class Stream:
-    """A request and its response.  is_whole: the client has sent all.  is_open: it is neither answered nor reset."""
+    """A request and its response.
+
+    is_whole: the client has sent the whole request.  is_open: the response has not ended, and neither side has reset
+    the stream.  unread: the bytes of the request that have come, and that `Http2.read` has not taken yet.
+    receive_window, send_window: how many more bytes the client and the server may send on this stream.
+    """
 
     __slots__ = (
         "deadline",
@@ -97,6 +102,7 @@ class Http2:
 
     def __init__(self, streams_max: int) -> None:
         self.streams: dict[int, Stream] = {}
+        """The open streams, by their ids."""
         self.output = bytearray()
         self.send_window = FIRST_WINDOW
         self.has_new_room = False
@@ -121,6 +127,8 @@ class Http2:
         self._first_send_window = FIRST_WINDOW
         """The window that the client's settings give to a new stream."""
         self._credit = CONTROL_FRAMES_MAX
+        """The client's credit (rule 4).  It can be negative only during a `receive`."""
+        # A table size of 0 turns off HPACK's dynamic table, so that headers.py can cache the decoded blocks.
         settings = {
             frames.HEADER_TABLE_SIZE: 0,
             frames.MAX_STREAMS: streams_max,
@@ -366,7 +374,11 @@ class Http2:
                 self._close(stream)
 
     def _on_settings(self, flags: int, payload: bytes) -> None:
-        """Apply the peer's window size. Other settings are moot: our frames have the default size, and use no table."""
+        """Apply the client's window size for streams.
+
+        Its other settings are only checked, because this server sends frames of the default size, pushes nothing, and
+        uses no dynamic table for its headers.
+        """
         if len(payload) % SETTING.size or (flags & ACK and payload):
             raise ProtocolError("a frame has the wrong size", Http2ErrorCode.FRAME_SIZE_ERROR)
         if len(payload) > SETTINGS_MAX * SETTING.size:
@@ -399,7 +411,7 @@ class Http2:
             self._check_begun(number)
 
     def _check_begun(self, number: int) -> None:
-        """A frame may be for a stream that has ended, which its client does not know yet, but not for a future one."""
+        """Raise ProtocolError for a stream that was never begun.  Late frames for an ended stream are no error."""
         if number > self._last_seen or not number & 1:
             raise ProtocolError("a frame does not belong to any stream")
 

@@ -7,6 +7,7 @@ MESSAGE_BYTES_MAX: Final = 3 << 19
 ANSWER_BYTES_MAX: Final = (2 << 30) - 1
 """The largest response that clients of gRPC take."""
 HEADER_BYTES_MAX: Final = 16 << 10
+"""The largest header block of a request, both as it is sent and when it is decoded."""
 CONTINUATIONS_MAX: Final = 16
 """The frames of a header block after its first."""
 SETTINGS_MAX: Final = 32

@@ -84,6 +84,8 @@ class NoGrpc(asyncio.Protocol):
         self._end.cancel()
 
 
+# The header block with which `NoGrpc` answers.  Each field is a zero byte, and then its name and its value, each behind
+# one byte for its length.
 _REFUSAL: Final = "".join(
     f"\0{len(name):c}{name}{len(value):c}{value}"  # HPACK's literals, for texts below 127 bytes
     for name, value in {

@@ -1,8 +1,8 @@
 """Gives the codecs the protobuf classes of etcd's messages.
 
 The definitions are in proto/, and `python -m scripts.protos` compiles them into the one file that is loaded here.  They
-get a descriptor pool of their own.  A client of etcd in the same process puts the same names into protobuf's default
-pool, which takes each name only once.
+get a descriptor pool of their own, because a client of etcd in the same process puts the same names into protobuf's
+default pool, which takes each name only once.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
-"""Who gets in at each port of a server, and what a start refuses, warns of, and prints about that.
+"""Decides who gets in at each port of a server, and which settings a start refuses or warns of for that reason.
 
 A key (transport/keys.py) protects the server's port, which takes every command.  Tokens
-(actors/gateway/admission/tokens.py) or client certificates protect HTTP and etcd's API, which read and write.  With a
-key they do so even if there are none, and only the probes answer.  Where nothing asks for a credential, only the
-server's own user and root get in (transport/system/owners.py).
+(actors/gateway/admission/tokens.py) or client certificates protect HTTP and etcd's API, which read and write.  Where
+nothing asks for a credential, only the server's own user and root get in (transport/system/owners.py).
 
 A server is *closed* if HTTP answers only the *probes*, which are a platform's health checks, to callers without a
 credential. --closed asks for that. It is also the default of a server that has a key but neither tokens nor a client
@@ -62,7 +61,11 @@ def api_access(config: NodeConfig) -> PortAccess:
 
 
 def shuts_out_application(config: NodeConfig) -> bool:
-    """Whether HTTP must be closed beside an application, which has the server's user and may fetch any URL."""
+    """Whether HTTP may answer only the probes if an application runs beside the server.
+
+    That is so if only the check of the system user protects HTTP.  The application passes that check, so anyone who can
+    make it fetch a URL could use the API.
+    """
     return not (_authenticates_apis(config) or _opens_apis(config))
 
 
@@ -79,6 +82,7 @@ def needs_tokens(config: NodeConfig) -> bool:
 
 
 def _own_user() -> PortAccess:
+    """Who gets in at a port that is meant for the server's own user.  Not every system can enforce that."""
     return PortAccess.OWN_USER if can_name_owners() else PortAccess.ANY_USER
 
 
@@ -93,18 +97,22 @@ def _authenticates_apis(config: NodeConfig) -> bool:
 
 
 def _opens_apis(config: NodeConfig) -> bool:
-    """Whether the operator has opened HTTP and etcd's API on purpose."""
+    """Whether the operator has opened HTTP and etcd's API on purpose.  `closed` is False only with --no-closed."""
     return config.insecure or config.insecure_http or config.closed is False
 
 
 def _apis(config: NodeConfig) -> list[tuple[str, str]]:
-    """What tokens protect, with its address."""
+    """The name and the address of HTTP and of etcd's API, for each of the two that is turned on."""
     apis = (_HTTP, config.http_address), ("etcd's API", config.etcd)
     return [(api, address) for api, address in apis if address]
 
 
 def refusals(config: NodeConfig) -> Iterator[str]:
-    """Why a server does not start: others could use it without a credential, or nobody could use what was asked for."""
+    """Yield each reason why a server must not start with these settings.
+
+    Either options contradict each other, or others could use the server without a credential, or no client could use a
+    port that was asked for.
+    """
     bind = config.bind
     if config.fault_hooks and not parse_address(bind).is_loopback:
         yield f"fault hooks are only allowed on a loopback address, not with --bind {bind}"
@@ -145,7 +153,7 @@ def _is_exposed(config: NodeConfig, address: str, is_protected: bool, is_allowed
 
 
 def unprotected(config: NodeConfig) -> Iterator[str]:
-    """A line for the port and one for each API, where a setting lets in anyone."""
+    """Yield the lines that a start prints about the server's port and each API, if a setting lets anyone in there."""
     if port_access(config) is PortAccess.ANYONE:
         yield f"{_whom(config.bind)} can control the server at {config.bind}: use --key to prevent that"
     for api, address in _apis(config) if api_access(config) is PortAccess.ANYONE else ():
@@ -186,4 +194,5 @@ def warn_of_exposure(config: NodeConfig) -> None:
 
 
 def _whom(address: str) -> str:
+    """Who can reach this address, in words for a warning."""
     return "every user of this machine" if parse_address(address).is_loopback else "anyone on the network"

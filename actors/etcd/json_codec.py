@@ -48,7 +48,7 @@ def decode(kind: type[Struct], body: bytes) -> Any:
         raise EtcdError(*(TOO_MANY_OPS if kind is TxnRequest else TOO_LARGE))
     try:
         given = _loads(body or b"{}")
-        # A shorter body cannot hold too many items.
+        # An item takes at least one byte, so a shorter body cannot hold too many.
         if len(body) > NESTED_OPS_MAX:
             _check_lists(given)
         return _read_message(kind, given)
@@ -57,7 +57,7 @@ def decode(kind: type[Struct], body: bytes) -> Any:
 
 
 def plain(message: Struct) -> dict[str, Any]:
-    """A response as `dumps` takes it."""
+    """Convert a response to a dict that `dumps` can encode, without the fields that are zero or empty."""
     return {
         name: write(value) if write else value
         for (name, write), value in zip(_writers(type(message)), astuple(message), strict=True)
@@ -67,6 +67,7 @@ def plain(message: Struct) -> dict[str, Any]:
 
 @cache
 def _writers(kind: type) -> list[tuple[str, _Convert | None]]:
+    """The name and the writer of each field of a message class, in the order of its fields."""
     # A hash has only 32 bits, so it stays a number.
     return [(field.name, None if field.name == "hash" else _writer(field.type)) for field in fields(kind)]
 
@@ -84,7 +85,7 @@ def _writer(kind: Any) -> _Convert | None:
 
 
 def _check_lists(given: Any) -> None:
-    """Refuse too many operations before any is converted."""
+    """Raise EtcdError if the lists of a parsed body have too many items in all, before any item is converted."""
     items, messages = 0, [given]
     while messages:
         message = messages.pop()
@@ -145,6 +146,7 @@ def _reader(kind: Any) -> _Convert:
 
 
 def _read_exactly(kind: type, what: str, given: Any) -> Any:
+    """Return `given` if it has exactly this type.  what: how the error describes that type."""
     if type(given) is not kind:
         raise ValueError(f"expected {what}")
     return given
@@ -171,6 +173,7 @@ def _read_number(allowed: range, given: Any) -> int:
 
 
 def _read_member(kind: type[IntEnum], given: Any) -> IntEnum:
+    """The member of an enumeration, which a request may give by its name or by its number."""
     for member in kind:
         if given in (member.name, member.value):
             return member

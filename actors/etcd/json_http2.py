@@ -1,7 +1,12 @@
 """Lets json_api.py serve a request that has come over HTTP/2, as from `curl --http2`.
 
-grpc/connection.py makes a `GrpcCall` of every stream of HTTP/2, even if it is no gRPC.  `Http2Exchange` adapts such a
-call to the interface `HttpExchange`, whose methods exchanges.py describes.
+actors/etcd/grpc/connection.py makes a `GrpcCall` of every HTTP/2 stream, even one that does not carry gRPC.
+`Http2Exchange` adapts such a call to the interface `HttpExchange` (exchanges.py), an *exchange* being one request and
+its response.
+
+A handler reads the body, and then answers in one of three ways.  It returns a `SmallResponse`, or calls `respond` with
+a long response, or calls `write` for each line of a stream.  Afterwards grpc_api.py calls `skip_body` and `finish`.
+Every part of a body is sent through `caller.send`, which drops a client that has stopped reading.
 """
 
 from __future__ import annotations
@@ -41,7 +46,7 @@ class Http2Request:
 
     @property
     def query(self) -> Mapping[str, str]:
-        """Decoded."""
+        """The decoded parameters of the URL's query."""
         return dict(parse_qsl(self.raw_path.partition("?")[2]))
 
 
@@ -49,8 +54,10 @@ class Http2Exchange:
     """An `HttpExchange` on one call."""
 
     reply_bytes_max = FREE_BYTES
-    """This is lower than for HTTP/1, because one connection may have a thousand responses at a time."""
+    """The largest body that a handler may return as a `SmallResponse`, without reserving memory for it.  This is lower
+    than for HTTP/1, because one connection may have a thousand responses at a time."""
     has_begun = False
+    """Whether `respond` or `write` has sent the headers of the response."""
     _is_writing = False
     """Whether a line is being sent.  It stays true if that is interrupted, which tells `drop_unread` that the client is
     behind."""
@@ -60,12 +67,14 @@ class Http2Exchange:
         self._call = call
 
     def body_bytes(self) -> int | None:
+        """The size of the request's body, or None if it is still arriving and has no valid Content-Length."""
         stream, told = self._call.stream, self.request.headers.get("Content-Length", "")
         if stream.is_whole:
             return len(stream.unread)
         return int(told) if told.isdecimal() and len(told) < 20 else None
 
     def whole_body(self) -> bytes | None:
+        """Take the request's body if all of it has come.  Otherwise this returns None, and you have to use `read`."""
         return self._call.take_unread() if self._call.stream.is_whole else None
 
     async def ask_for_body(self) -> None:
@@ -73,6 +82,7 @@ class Http2Exchange:
             self._call.inform(_block(100))
 
     async def read(self, size: int) -> bytes:
+        """Up to `size` bytes of the body, as soon as there are any.  The result is empty at the body's end."""
         # `read_up_to` waits for the whole size.  So this asks for what has come, or for one byte if nothing has.
         return await self._call.read_up_to(min(size, len(self._call.stream.unread)) or 1)
 
@@ -95,6 +105,7 @@ class Http2Exchange:
         self._is_writing = False
 
     def drop_unread(self) -> None:
+        """Cut the response off if its client is behind, because a proper end would wait for that client to read."""
         if self._is_writing:
             self._call.reset()
 
@@ -107,7 +118,12 @@ class Http2Exchange:
                         pass
 
     async def finish(self, caller: Caller, reply: SmallResponse | None) -> None:
-        """End the response.  Half of one must not pass for a whole one, so a reply after a part cuts it off."""
+        """Send what the handler has returned, and end the response.  reply: None if it has returned nothing.
+
+        If the handler returns a reply, such as an error, after it has sent part of a response, the stream is reset.
+        The client would otherwise take that part for the whole.  The stream is also reset if the memory budget has no
+        room for the reply.
+        """
         call = self._call
         if reply is None and not self.has_begun:
             reply = SmallResponse(b"")  # Even an empty response needs its headers.

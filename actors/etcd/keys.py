@@ -3,10 +3,14 @@
 services.py calls the handlers, whose docstrings are copied into docs/reference/etcd.md.  They reach the store through
 store_client.py.  A *serializable* read is etcd's name for one from this server's own copy, which may be stale.
 
+`caller.result` and `caller.answer` are a call's two reservations in the server's memory budget: one for what the store
+may return, and one for what waits to be sent.  Their `take` returns False if there is no room, and their `wait` waits
+for room.  An answer of up to FREE_BYTES needs no reservation.
+
 A token may be limited to some prefixes, and must then not touch the leases of others.  Normally its rights go along
 with the request (`caller.lease_rights()`), and the store judges them (storage/kv/lease_rights.py).  But a program's own
-state machine is not told the rights.  So the id of a lease also tells its owner: a limited token gets ids whose upper
-bits are a hash of its prefixes.
+state machine is not told the rights, and `lease_rights()` is then None.  So the id of a lease also tells its owner: a
+limited token gets ids whose upper bits are a hash of its prefixes.
 """
 
 from __future__ import annotations
@@ -89,11 +93,13 @@ class KvService:
 
     async def txn(self, request: kv.TxnRequest, caller: EtcdCaller) -> Any:
         """Run a transaction.  If any branch has a put or a delete, the token also needs `write`."""
+        # The grant is what the caller's token allows, and is None on a server that asks for no tokens.
         if caller.grant() is not None:
             caller.check("read" if kv.is_read_only(request) else "write", request)
         # Only nested transactions can have more than _FLAT_PARTS_MAX parts.  This counts the parts beyond that.
         if nested := sum(1 for _ in islice(kv.parts_of(request), _FLAT_PARTS_MAX, kv.NESTED_OPS_MAX)):
             caller.admission.throttle.charge(caller.client, nested * _PART_S)
+        # This is the highest revision in any response that this server has given so far.
         answered = self._backend.revision
         response = await self._store.call(request, caller.lease_rights())
         if response.header.revision >= answered or not kv.is_read_only(request):
@@ -105,10 +111,11 @@ class KvService:
         return await self._store.call(request, caller.lease_rights())
 
     async def _read_own_copy(self, request: kv.RangeRequest, reserving: Reserving | None = None) -> Any:
-        """Read locally, but never behind an answer of this server.
+        """Make a serializable read, whose result is never older than a response that this server has already given.
 
-        A follower passes on the leader's answers before it has applied their writes.  It then asks the leader, or waits
-        for its own copy.
+        A follower may pass on the leader's answer to a put before it has applied that put, and its own copy would then
+        hide the client's write.  So if the copy is behind, this asks the leader.  If that fails too, it waits until the
+        copy has caught up.
         """
         answered = self._backend.revision
         # A read at a given revision goes to the leader first, because the own copy may not have reached it.
@@ -118,7 +125,7 @@ class KvService:
                 return own
             del own  # the next read takes over its reservation
         if self._backend.has_leader:
-            # The own copy gives the same error again if the request is at fault.
+            # Errors can be ignored here.  If the request itself is at fault, the last read below raises the same error.
             with suppress(TimeoutError, EtcdError):
                 async with asyncio.timeout(CATCH_UP_S):
                     return await self._store.range(replace(request, serializable=False), reserving)
@@ -210,7 +217,7 @@ class LeaseService:
 
 
 def _owner_prefix_of(caller: EtcdCaller) -> int | None:
-    """The upper bits of the ids of its leases; None if it may use every lease."""
+    """The upper bits of the ids of the caller's leases, or None if the caller may use every lease."""
     grant = caller.grant()
     if grant is None or EVERY_KEY in grant.prefixes:
         return None
@@ -218,4 +225,5 @@ def _owner_prefix_of(caller: EtcdCaller) -> int | None:
 
 
 def _owns(caller: EtcdCaller, lease_id: int) -> bool:
+    """Whether the id shows that the lease is the caller's.  A caller that may use all keys owns every lease."""
     return _owner_prefix_of(caller) in (None, lease_id >> RANDOM_BITS)

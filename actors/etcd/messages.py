@@ -36,7 +36,13 @@ class FilterType(IntEnum):
 
 
 class WatchCreateRequest(Struct):
-    """Begin a watch.  start_revision 0: after the present one.  watch_id 0: the server chooses one."""
+    """Begin a watch.
+
+    start_revision: the first revision to report.  With 0, the watch begins after the present revision.
+    progress_notify: tell the watch its revision from time to time while it has no events.
+    watch_id: the watch's number within its stream.  With 0, the server chooses one.
+    fragment: the server may split a large batch of events over several responses.
+    """
 
     key: bytes = b""
     range_end: bytes = b""
@@ -63,7 +69,12 @@ class WatchRequest(Struct):
 
 
 class WatchResponse(Reply):
-    """News of one watch, or of the whole stream if `watch_id` is -1.  fragment: the next response continues it."""
+    """A response on a stream of watches.
+
+    watch_id: the watch that it concerns.  It is -1 for the progress of the whole stream, and for a refused watch.
+    compact_revision: set if the watch is cancelled because the history no longer has its changes.
+    fragment: the next response continues this one.
+    """
 
     watch_id: int = 0
     created: bool = False
@@ -100,7 +111,7 @@ class MemberListResponse(Reply):
 
 
 class StatusResponse(Reply):
-    """The state of the server that answers.  version: of etcd's API."""
+    """The state of the server that answers.  `version` is the version of etcd's API, not that of Quorate."""
 
     version: str = ""
     dbSize: int = 0
@@ -272,7 +283,7 @@ class UnlockRequest(Struct):
 
 
 class LeaderKey(Struct):
-    """The proof of a won election.  rev: when the key was created."""
+    """The proof of a won election: its name, the winner's key, the revision that created the key, and its lease."""
 
     name: bytes = b""
     key: bytes = b""

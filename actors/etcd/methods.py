@@ -52,7 +52,7 @@ class Rpc:
 
     name: SERVICE/METHOD, as in gRPC.
     path: its path for JSON, after /v3/.
-    handler: its function, as a dotted path from `Services`, such as "keys.range".
+    handler: its function, as a dotted path from `Services` (services.py), such as "keys.range".
     instead: for a method without a handler, why it is refused and what to use.
     """
 
@@ -95,6 +95,7 @@ METHODS: Final = (
     Rpc("KV/Put", "kv/put", kv.PutRequest, kv.PutResponse, "keys.write", Needs.WRITE),
     Rpc("KV/DeleteRange", "kv/deleterange", kv.DeleteRangeRequest, kv.DeleteRangeResponse, "keys.write",
            Needs.WRITE),
+    # Only the request shows whether a transaction writes, so its handler asks for `write` if it does.
     Rpc("KV/Txn", "kv/txn", kv.TxnRequest, kv.TxnResponse, "keys.txn", Needs.READ),
     Rpc("KV/Compact", "kv/compaction", kv.CompactionRequest, kv.CompactionResponse, "keys.write", Needs.WRITE_ALL),
 
@@ -160,6 +161,7 @@ METHODS: Final = (
     Rpc("Auth/RoleGrantPermission", "auth/role/grant", instead=_USERS),
     Rpc("Auth/RoleRevokePermission", "auth/role/revoke", instead=_USERS),
 
+    # These two are Quorate's own extensions for `quorate move`, and are only available as JSON.
     Rpc("Quorate/Load", "quorate/load", kv.LoadRequest, kv.LoadResponse, "keys.load", Needs.WRITE_ALL),
     Rpc("Quorate/Deadlines", "quorate/deadlines", kv.DeadlinesRequest, kv.DeadlinesResponse, "keys.deadlines",
            Needs.READ_ALL),

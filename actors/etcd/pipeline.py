@@ -35,7 +35,11 @@ class Pipeline:
     async def results(
         self, client: str, requests: AsyncIterator[Request], handle: Callable[[Request], Coroutine[Any, Any, Result]]
     ) -> AsyncGenerator[Result]:
-        """The result of each request.  An error is raised in its place, after the results before it."""
+        """Run `handle` for each request of a stream, and yield the results in the order of the requests.
+
+        If a request fails, its error is raised after the results before it, and ends the stream.
+        client: the name under which the stream's slots are counted.
+        """
         # `read` starts a task for each request, and the loop below yields their results.  `begun` has the tasks whose
         # result is not taken yet, and all but the first hold a slot.  Each side wakes the other with an event.
         begun: deque[asyncio.Task[Result]] = deque()

@@ -72,7 +72,10 @@ class Services:
             self.trace = trace
 
     async def answer(self, method: Rpc, request: Any, caller: EtcdCaller, is_counted: bool = False) -> Any:
-        """The response to a unary call.  is_counted: the rate limit has seen it already."""
+        """The response to a call that has one request and one response.
+
+        is_counted: the rate limit has counted the call already, because grpc_direct.py has begun to serve it.
+        """
         if self.admission.rate and not is_counted and method.name.startswith(_COUNTED):
             try:
                 caller.count()
@@ -95,7 +98,10 @@ class Services:
         return response
 
     async def stream(self, method: Rpc, requests: AsyncIterator[Any], caller: EtcdCaller) -> AsyncGenerator[Any]:
-        """The responses of a streaming call.  Take the next when the client has room, and close it in the end."""
+        """Yield the responses of a streaming call.
+
+        Take the next response only when the client has room for it, and close the generator when the call ends.
+        """
         async with aclosing(self._handlers[method](requests, caller)) as responses:
             async for response in responses:
                 self.backend.sign(response.header)
@@ -109,6 +115,9 @@ class Services:
 
         The transport then reads and answers the call inside `with caller:`, which ends it if the token loses its
         rights.
+
+        needs_leader: the client wants an error from a server that knows no leader.
+        transport: the client's connection, which is asyncio's kind of transport.
         """
         caller = EtcdCaller(self.admission, token, needs_leader, transport)
         try:

@@ -35,7 +35,9 @@ def result_bytes_max(request: Any) -> int:
 
 
 def _of_transaction(txn: kv.TxnRequest) -> int:
-    # Reads of the present and of past revisions have separate limits, because the gateway fills in the latter.
+    """The most that a transaction can return.  Both branches count, because either may be chosen."""
+    # Reads of the present and of past revisions have separate limits, because store_client.py makes the latter before
+    # the transaction, and adds their results to the store's answer.
     present = past = 0
     for part in kv.parts_of(txn):
         if isinstance(part, kv.PutRequest | kv.DeleteRangeRequest):

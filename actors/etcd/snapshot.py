@@ -34,11 +34,12 @@ if TYPE_CHECKING:
     from actors.etcd.auth import EtcdCaller
 
 PIECE_BYTES: Final = 32 << 10
-"""The size of a message, as in etcd.  etcdctl takes a file for complete if its size is 32 over a multiple of 512, which
-must only become true with the last piece, the digest."""
+"""The size of a message, as in etcd.  etcdctl considers a file complete if its size is a multiple of 512 plus the 32
+bytes of the digest.  A stream that breaks off must not leave such a size, so this is a multiple of 512, and the digest
+is sent last, by itself."""
 
 _LOWEST_KEY: Final = "\0"
-"""Where the second reading starts: "" would begin another view."""
+"""Where the second reading starts.  It cannot start at "", because that would make a new view."""
 _DIGEST_BYTES: Final = sha256().digest_size
 _VIEW_LOST: Final = (
     "quorate: this server has no read view of the store for the snapshot, so try saving it again. A server keeps at "
@@ -97,7 +98,11 @@ class SnapshotService:
         await self._backend.catch_up((await self._backend.store.call(RevisionsRequest())).revision)
 
     async def _page(self, caller: EtcdCaller, view: int, start: str, *, keep: bool = False) -> BackupPage:
-        """Read a page of the view, once there is room for it in the server's memory budget."""
+        """Read the page that begins at the key `start`, once the server's memory budget has room for it.
+
+        An empty `start` makes the view.  The page's `next` is the following page's `start`, or "" after the last page.
+        The server drops the view after its last page, unless you set `keep`.
+        """
         caller.answer.release()  # so that the client's other calls can go on
         await caller.answer.wait(PAGE_BYTES_MAX + PIECE_BYTES)
         try:

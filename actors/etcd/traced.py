@@ -15,7 +15,10 @@ from transport.telemetry.spans import begin_in, within
 
 
 async def trace(method: Rpc, headers: Headers, answering: Awaitable[Any]) -> Any:
-    """Await a call's response inside a span, which has the name that etcd gives it."""
+    """Await a call's response inside a span, which continues the client's trace if the request's headers name one.
+
+    The span has the name that etcd would give it, such as "etcdserverpb.KV/Put".
+    """
     name = method.route.removeprefix("/")
     with within(begin_in(context_of(headers), name, {"rpc.method": name})) as span:
         try:

@@ -8,10 +8,13 @@ are the events that the feed keeps for a watcher.  A watcher is *idle* if it has
 the feed does not have its next changes, which then come from the store's history.  A client may also ask for
 *progress*, which is a revision up to which it has all events.
 
+A watcher has been sent every change up to its revision `after`.  Its `seen` is the last revision that its client was
+told, which may be lower, because `after` also passes revisions without events.
+
 1. A stream sends in rounds.  A round brings all watchers that have news to one revision, the feed's cursor at its
    beginning.  So progress can be named between two rounds, however busy the watchers are.
-2. A watcher that is behind, or whose news find no room in the client's memory, takes its next step in a task.  The
-   stream's other watchers go on meanwhile.
+2. A watcher that is behind, or whose news find no room in its client's share of the server's memory, takes a *step*.
+   That is a task which reads and sends its next events, and may wait.  The stream's other watchers go on meanwhile.
 3. No queue grows for a slow client.  A step that has to wait with large news drops them, and reads them again when it
    may send.  If the store's history has moved on by then, the watcher is told "compacted".
 """
@@ -82,9 +85,10 @@ class WatchService:
 
 
 class _WatchStream:
-    """One client's watchers.  They go on when the client has sent its last request.
+    """The watchers of one stream.  They go on even after the client has sent its last request.
 
-    A watcher that is not idle is in one of `due`, `_round` and `_steps`.
+    A watcher that is not idle is in one of `due`, `_round` and `_steps`.  Events leave in a `Fanout`, which holds the
+    responses for several watchers, and which the transport encodes.
     """
 
     def __init__(self, service: WatchService, caller: EtcdCaller) -> None:
@@ -102,7 +106,7 @@ class _WatchStream:
         self._woken = asyncio.Event()
 
         self.due: dict[EtcdWatcher, None] = {}
-        """The watchers of the next round."""
+        """The watchers of the next round, as an ordered set.  The feed adds those that get news or fall behind."""
         self._round: deque[EtcdWatcher] = deque()
         """The watchers that the present round has yet to bring to `_round_revision`."""
         self._round_revision = 0
@@ -152,6 +156,7 @@ class _WatchStream:
             self._close()
 
     def wake(self) -> None:
+        """Have `responses` look for work again.  The feed calls this when it has changed `due` or moved its cursor."""
         self._woken.set()
 
     def fail(self, error: BaseException) -> None:
@@ -215,7 +220,10 @@ class _WatchStream:
                     await self._outbox.join()
 
     async def _dated(self, request: WatchRequest) -> tuple[WatchRequest, Revisions]:
-        """A request, and the cluster's revisions after it came if it needs them."""
+        """Pair a request with the cluster's present and compacted revisions, which are read after it has come.
+
+        Only a new watch and a request for progress need them, so any other request gets zeros.
+        """
         if request.create_request is None and request.progress_request is None:
             return request, Revisions(0, 0)
         return request, await self._backend.revisions()
@@ -396,9 +404,11 @@ class _WatchStream:
     # --- progress -----------------------------------------------------------------------------------------------------
 
     def _tell_progress(self) -> None:
-        """Name the last round's revision if all watchers have reached it and none has passed it.
+        """Answer requests for progress with the last round's revision, if it is true for all watchers of the stream.
 
-        Clients resume them all from there.  So a request waits while a watcher is behind, or ahead of this server.
+        A client that reconnects resumes all its watchers from that revision.  So the requests wait while a watcher has
+        not reached it, because that watcher would miss events, and while a watcher has seen a later one, because it
+        would get events twice.  A request also waits until the rounds have reached the revision at which it came.
         """
         asked, watchers = self._progress_requests, self._watchers.values()
         revision = self._round_revision if watchers else max(asked)

@@ -61,15 +61,22 @@ if TYPE_CHECKING:
 
 WAIT_S_MAX: Final = 30.0
 QUERIES_KEPT: Final = 64
+"""The replies to this many of the latest queries are kept."""
 REPLIES_KEPT_MIN: Final = 256
-"""Replies that are kept of a query, or two for each member that is expected to reply, if that is more."""
+"""How many replies to one query are kept.  In a large cluster it is two for each member that is expected to reply,
+because a member may send an acknowledgement and an answer."""
 MEMBERS_TIMEOUT_S: Final = 30.0
 
 _log = logger("quorate.events")
 
 
 class EventsActor(Actor):
-    """Publishes events and runs handlers.  wall_clock: seconds since the epoch, for people."""
+    """Publishes events and runs handlers.  An *incarnation* lasts from one start of the actor to its next restart.
+
+    key_file: the server's key, which lets a handler run `quorate` commands against this server.
+    backup_keys: the backup keys.  If one comes from an environment variable, handlers must not inherit that variable.
+    wall_clock: the seconds since the epoch, which only date the events for people to read.
+    """
 
     def __init__(
         self,
@@ -193,11 +200,13 @@ class EventsActor(Actor):
 
     @handles(WatchEvents)
     def _on_watch(self, msg: WatchEvents, sender: Sender) -> None:
+        # Without a cursor, a client starts at the oldest event that is kept (""), or at the end of the feed.
         cursor = msg.cursor or ("" if msg.recent else self._feed.end)
         self.context.spawn(self._answer(sender, self._feed, cursor, msg.wait_s), name="watch")
 
     @handles(FollowQuery)
     def _on_follow(self, msg: FollowQuery, sender: Sender) -> Json | None:
+        """Return the refusal for an unknown query.  Otherwise return None, because `_answer` replies later."""
         feed = self._replies.get(msg.query)
         if feed is None:
             return Json({"ok": False, "reason": f"this server no longer knows query {msg.query}; send the query again"})
@@ -218,12 +227,15 @@ class EventsActor(Actor):
     # --- event handlers ---
 
     def _member_changed(self, member: GossipMember, *, forgotten: bool) -> None:
+        """Publish the event of a member's change, if it has one.  forgotten: gossip has dropped the member's record."""
         if member.id == self._identity.id:
             self._tags = member.tags
         event = self._known_members.change(member, forgotten=forgotten)
         if event is None:
             return
         self._publish({"event": event.value, "member": asdict(member)})
+        # Even kinds that no handler wants are coalesced, because they decide the outcome.  For example, a join cancels
+        # the failure before it.
         if any(self._wanted(kind.value) for kind in MemberEvent):
             if self._coalesced_members.window.deadline == inf:
                 self.context.spawn(self._run_for_members(), name="window")
@@ -246,6 +258,7 @@ class EventsActor(Actor):
             self._gossip.tell(AnswerQuery(job.query, answer, outcome.error))
 
     async def _ask_members(self) -> None:
+        """Get the present members from gossip, and pass them to `_on_view` through this actor's own mailbox."""
         try:
             view: MembersView = await self._gossip.ask(MembersRequest(), timeout_s=MEMBERS_TIMEOUT_S)
         except AskError as error:

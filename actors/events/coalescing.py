@@ -25,7 +25,7 @@ PER_TIME_MAX: Final = 16
 
 
 class Window:
-    """The time in which events are coalesced."""
+    """The time in which events are coalesced.  `extend` opens it, and its deadline is `inf` while it is closed."""
 
     def __init__(self) -> None:
         self._quiet_at = inf
@@ -77,7 +77,7 @@ class MemberCoalescer:
         return list(by_event.items())
 
     def _outcome(self, member_id: str, event: MemberEvent) -> MemberEvent | None:
-        """The event that handlers get for a member at the end of a window, or None."""
+        """The event that handlers get for a member at the end of a window, or None if they would learn nothing new."""
         last = self._last.get(member_id)
         if event is MemberEvent.UPDATE:
             return event
@@ -98,9 +98,10 @@ class UserCoalescer:
     def __init__(self) -> None:
         self.window = Window()
         self._newest: dict[str, list[UserEvent]] = {}
+        """For each name, the events with the highest `ltime` in this window."""
 
     def add(self, now: float, event: UserEvent) -> bool:
-        """Add an event; False if there is no room, and it has to be handled by itself."""
+        """Add an event, or drop it if a newer one is known.  False means no room, so the caller must handle it now."""
         known = self._newest.get(event.name)
         if known is None and len(self._newest) >= NAMES_MAX:
             return False

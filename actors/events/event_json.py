@@ -19,7 +19,12 @@ def restart_json() -> EventJson:
 
 
 def json_of(told: ConfigurationDecision | EventHeard | QueryHeard | QueryReplied | QueryDone) -> EventJson:
-    """What happened to the configuration, a user event, a query to this server, or a reply to one of its own."""
+    """Convert a message to the entry that clients get.
+
+    The first three kinds go into the stream of events, and have the key "event".  They are a change of Raft's
+    configuration, a user event, and a query that this server has heard.  The other two go into the stream of replies to
+    a query that this server has started, and have the key "type".
+    """
     match told:
         case ConfigurationDecision(what, member_id, name, address, reason):
             member = {"id": member_id, "name": name, "address": address, "tags": {}}
@@ -39,7 +44,7 @@ def json_of(told: ConfigurationDecision | EventHeard | QueryHeard | QueryReplied
 
 
 def _payload(payload: bytes) -> EventJson:
-    """For JSON: `payload` for UTF-8 text, otherwise `payload_base64`."""
+    """JSON cannot hold bytes, so a payload becomes the field `payload` if it is UTF-8, or else `payload_base64`."""
     try:
         return {"payload": payload.decode()}
     except UnicodeDecodeError:

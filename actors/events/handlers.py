@@ -1,8 +1,9 @@
-"""Event handlers: the commands that an operator has run on events, their environment and their standard input.
+"""Event handlers, which are the commands of --event-handler that a server runs when gossip reports an event.
 
-Both are Serf's, with another prefix: QUORATE_EVENT, QUORATE_SELF_NAME, QUORATE_SELF_ROLE, QUORATE_TAG_*,
-QUORATE_USER_EVENT, QUORATE_USER_LTIME, QUORATE_QUERY_NAME, QUORATE_QUERY_LTIME.  A command runs without a shell, unless
-it is one: `sh -c '...'`.
+A handler's standard input and environment follow HashiCorp's Serf, but the variables have another prefix:
+QUORATE_EVENT, QUORATE_SELF_NAME, QUORATE_SELF_ROLE, QUORATE_TAG_*, QUORATE_USER_EVENT, QUORATE_USER_LTIME,
+QUORATE_QUERY_NAME and QUORATE_QUERY_LTIME.  An *ltime* is the Lamport time of an event or query.  A command runs
+without a shell, so if you need one, write `sh -c '...'`.
 
 This file parses a handler such as `member-join,user:deploy=./notify.sh`, and builds a *job* for each event, which is
 the environment and the input with which the command is run. runner.py starts the processes.
@@ -56,7 +57,7 @@ class EventFilter(Struct, frozen=True):
 
 
 class EventHandler(Struct, frozen=True):
-    """A command and the events it is run for."""
+    """A command and the events it is run for.  text: the whole handler, as the operator has written it."""
 
     filters: tuple[EventFilter, ...]
     command: tuple[str, ...]
@@ -67,11 +68,11 @@ class EventHandler(Struct, frozen=True):
 
 
 class HandlerInvocation(Struct, frozen=True):
-    """What a handler is run with.
+    """A job, which is one run of a handler.
 
     given: its standard input.
     query: the id of the query that its output answers; 0 for none.
-    command: the handler's.
+    command: the handler's command.  It is empty at first, and actor.py fills it in for each handler that wants the job.
     """
 
     environment: dict[str, str]
@@ -102,6 +103,7 @@ def _without_command(text: str) -> str:
 
 
 def _parse_filter(text: str, one: str) -> EventFilter:
+    """Parse one filter, such as `user:deploy`.  text: the whole handler, for the error message."""
     kind, colon, name = one.partition(":")
     if kind not in _KINDS or (colon and (kind not in (USER, QUERY) or not name)):
         raise HandlerError(
@@ -114,8 +116,8 @@ def _parse_filter(text: str, one: str) -> EventFilter:
 def listed_handlers(text: str) -> list[str]:
     """Split a list of handlers, as the server reports it, at the "; " between them.
 
-    A command may contain "; " too. So a part begins a new handler only if the text before it is a complete handler, and
-    the part does not have an invalid filter.
+    `quorate debug` needs the single handlers.  A command may contain "; " too, as in `sh -c 'a; b'`.  So a part begins
+    a new handler only if the text before it is a complete handler, and the part does not have an invalid filter.
     """
     found: list[str] = []
     for part in text.split("; "):
@@ -166,7 +168,11 @@ def query_job(query: UserQuery) -> HandlerInvocation:
 
 
 def self_environment(name: str, address: str, key_file: Path | None, tags: Mapping[str, str]) -> dict[str, str]:
-    """The variables about this server.  With address and key, the command line in a handler uses this server."""
+    """The variables that describe this server to a handler.
+
+    They include QUORATE_ADDRESS and QUORATE_KEY, so a `quorate` command within a handler reaches this server without
+    any options.
+    """
     told = {"QUORATE_SELF_NAME": name, "QUORATE_SELF_ROLE": tags.get("role", ""), "QUORATE_ADDRESS": address}
     if key_file is not None:
         told["QUORATE_KEY"] = str(key_file.absolute())

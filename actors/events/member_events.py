@@ -1,4 +1,4 @@
-"""Serf's member events, from the changes that gossip tells.
+"""Derives member events, such as `member-join`, from gossip's changes.  The events are those of HashiCorp's Serf.
 
 A member that is suspected, or that is leaving, gives no event yet.
 
@@ -36,13 +36,15 @@ class KnownMembers:
 
     def __init__(self) -> None:
         self._last: dict[str, MemberEvent] = {}
+        """By member id, the last of JOIN, LEAVE and FAILED.  A member that has had none of them is missing."""
         self._details: dict[str, tuple[object, ...]] = {}
+        """By member id, the name, address and tags of every member that gossip has told of and not forgotten."""
 
     def knows(self, member_id: str) -> bool:
         return member_id in self._details
 
     def change(self, member: GossipMember, *, forgotten: bool) -> MemberEvent | None:
-        """Note a change of a member; returns its event, if there is one."""
+        """Note a member's new record, and return its event or None.  forgotten: gossip has dropped the record."""
         if forgotten:
             self._details.pop(member.id, None)
             return MemberEvent.REAP if self._last.pop(member.id, None) else None

@@ -6,14 +6,15 @@ from msgspec import Struct
 
 from transport.wire import message
 
-# The fields of a message that forbids unknown ones are the arguments of an operation
-# (actors/gateway/operations/operations.py): clients know their names and defaults.
+# The fields of `WatchEvents` and `FollowQuery` are also the arguments of operations that clients call
+# (actors/gateway/operations/operations.py).  So you cannot change their names or defaults without affecting clients.
 
 
 @message("events.watch", retry=False)
 class WatchEvents(Struct, frozen=True, forbid_unknown_fields=True):
     """Asks for the events after a cursor, and waits until there are some; answered with Json, an `EventPage`.
 
+    cursor: the cursor of the last page that the client has got, or "" at first.
     recent: whether a client without a cursor gets the events that are kept, or only new ones.
     """
 
@@ -43,7 +44,8 @@ class EventsStatusRequest(Struct, frozen=True):
 class ConfigurationDecision(Struct, frozen=True):
     """Tells of a change of the Raft configuration that was made, or that is due and was refused.
 
-    what: the kind of the change, as in raft's `Configure`, or `refused`.
+    what: `add_standby`, `promote`, `demote`, `remove` or `update` for a change that was made, or else `refused`.
+    id, name, address: those of the server that the change concerns.
     """
 
     what: str

@@ -1,4 +1,8 @@
-"""Runs event handlers as processes, with limits on their number, their time and their output."""
+"""Runs event handlers as processes, with limits on their number, their time and their output.
+
+A *handler* is a command of --event-handler.  A *job* is one run of it, with the command, its environment and its
+standard input (`HandlerInvocation` in handlers.py).
+"""
 
 from __future__ import annotations
 
@@ -44,8 +48,9 @@ class RunnerLimits:
 class HandlerOutcome(Struct, frozen=True):
     """How a run has ended.
 
-    error: "" for exit code 0, otherwise the reason with the end of stderr, for the sender of a query.
-    ending: the reason without stderr, which may hold secrets, for the log.
+    output: the beginning of its stdout, which is the answer if the job is for a query.
+    error: "" after the exit code 0.  Otherwise the reason, with the end of stderr, which the sender of a query gets.
+    ending: the reason as the log gets it, because stderr may hold secrets.  If it is "", the log gets `error`.
     """
 
     output: bytes
@@ -73,6 +78,7 @@ class HandlerRunner:
         """How many handlers are running or waiting."""
 
     def submit(self, job: HandlerInvocation) -> None:
+        """Run a job as soon as there is a free slot, or drop it if too many jobs are waiting already."""
         if self._open < self._limits.running_max + self._limits.waiting_max:
             self._open += 1
             self._spawn(self._work(job))
@@ -91,7 +97,7 @@ class HandlerRunner:
 
     def _drop(self, job: HandlerInvocation) -> None:
         self.dropped += 1
-        # Logged are the first, the second, the fourth, ...: a flood must not fill the log.
+        # A warning is logged only when the count is a power of two, so that a flood of events cannot fill the log.
         if self.dropped & (self.dropped - 1) == 0:
             _log.warning(
                 "event handler %s was not run, because %d handlers are already running and %d are waiting (dropped "
@@ -157,6 +163,7 @@ class HandlerRunner:
 
 async def _start(job: HandlerInvocation) -> asyncio.subprocess.Process:
     """Start the process of a job, in a session of its own, so that all it starts can be killed with it."""
+    # The server has raised its limit of open files, and `with_first_limit` gives the handler the original limit.
     starting = asyncio.ensure_future(
         asyncio.create_subprocess_exec(
             *with_first_limit(job.command),
@@ -195,7 +202,7 @@ def _program(job: HandlerInvocation) -> str:
 
 async def _send_input(process: asyncio.subprocess.Process, given: bytes) -> None:
     assert process.stdin is not None, "it was made with a pipe"
-    # It need not read its input.
+    # A handler may exit without reading its input, which breaks the pipe.
     with suppress(BrokenPipeError, ConnectionResetError):
         process.stdin.write(given)
         await process.stdin.drain()

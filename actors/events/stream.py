@@ -4,7 +4,9 @@ A client asks again and again for the entries after its cursor, and each questio
 blocking queries).  So the server stores nothing for a client but an open question.  A slow client learns how many
 entries it has missed.
 
-A cursor such as "3.1-42" consists of the feed's `run` and the number of entries that the client has passed.
+A cursor such as "3.1-42" consists of the feed's *run*, "3.1", and the number of entries that the client has passed.
+The run is a name that differs after each restart, when the numbers begin again.  So an old cursor is recognised, and
+its client starts again at the oldest entry.
 """
 
 from __future__ import annotations
@@ -22,11 +24,13 @@ from actors.runtime.actor import MailboxFull
 KEPT_DEFAULT: Final = 512
 PAGE_DEFAULT: Final = 128
 READERS_MAX: Final = 64
+"""How many clients may wait on one feed at a time."""
 CURSOR: Final = r"^([0-9a-f.]+-[0-9]+)?$"
+"""The pattern with which the HTTP API checks a client's cursor."""
 
 
 class EventPage(Struct, frozen=True):
-    """Entries in their order, the cursor after them, and how many entries before them were dropped."""
+    """Entries in their order, the cursor after them, and how many entries the client has missed before them."""
 
     entries: list[Any]
     cursor: str
@@ -38,7 +42,7 @@ class EventPage(Struct, frozen=True):
 
 
 class EventFeed:
-    """One stream.  run: marks its cursors, since those of an earlier incarnation's feed are void."""
+    """One stream.  kept: how many of the latest entries it keeps.  page: the most entries that one read returns."""
 
     def __init__(self, run: str, *, kept: int = KEPT_DEFAULT, page: int = PAGE_DEFAULT) -> None:
         self._run = run
@@ -63,6 +67,7 @@ class EventFeed:
 
     def after(self, cursor: str) -> EventPage:
         """The next entries after a cursor; after "" or the cursor of another feed, the oldest ones."""
+        # These positions count all entries that were ever added, and `first` is that of the oldest one that is kept.
         first = self._count - len(self._entries)
         position = self._position(cursor)
         start = first if position is None else max(first, position)

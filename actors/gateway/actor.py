@@ -11,6 +11,10 @@ the actor's mailbox.  Each command or query travels with a *key*, a number by wh
 
 To follow a request, start at `on_request`.  A large one first waits for its client's share of the time and is checked
 for its size (`_throttle`, `_screen`).  `_take` then admits it, and hands it to the core, the watches or an operation.
+
+A sender has a `routing_id` if it is a client that has come through the links, and an `address` if it is a server.  A
+sender with neither is part of this server, such as the actor of HTTP.  Deadlines use the clock `boot_now`, which goes
+on while the machine sleeps.
 """
 
 from __future__ import annotations
@@ -74,7 +78,7 @@ if TYPE_CHECKING:
 
 _FOR_RAFT: Final = frozenset(name for name, row in OPERATIONS.items() if row.answered_by == "raft")
 _NO_LEADER: Final = Code.NO_LEADER.value
-"""Every answer is compared with it, and a member of an enum is slow to look up."""
+"""A plain string, because every answer is compared with it, and a member of an enum is slow to look up."""
 _GONE: Final = frozenset({"failed", "left"})
 _KEYS_PER_INCARNATION_BITS: Final = 40
 """Each incarnation has 2**40 keys of its own, so a late answer to an earlier incarnation matches no request."""
@@ -109,6 +113,7 @@ class Gateway(Actor):
         # An earlier incarnation may have set the flag, and `calls` has outlived it.
         self._calls.is_stopping = False
         first_key = context.incarnation << _KEYS_PER_INCARNATION_BITS
+        # Keys begin anew when the whole server restarts, so messages to other gateways also carry its boot count.
         epoch = server.identity.boot
         make_core: Callable[..., GatewayCore] = GatewayCore
         if tracing.is_on():
@@ -134,9 +139,9 @@ class Gateway(Actor):
         self._backlog = ThrottledWork(DecodeThrottle(context.now), self._limits.pending_bytes_max)
         """The large requests that wait for their client's share of the time, with a queue for each connection."""
         self._is_resume_due = False
-        """Whether a `Resume` is on its way."""
+        """Whether a `Resume` is on its way, which is the timer for `_backlog`."""
         self._ticking = False
-        """Whether a `GatewayTick` is on its way."""
+        """Whether a `GatewayTick` is on its way, which is the timer for deadlines and retries."""
         self._is_continue_due = False
         """Whether a `GatewayContinue` is on its way, with which more requests are answered."""
         self._finishing: list[Sender] = []
@@ -151,10 +156,10 @@ class Gateway(Actor):
             self.context.spawn(self._follow_seal(), name="follow the seal")
 
     async def _follow_seal(self) -> None:
-        """Refuse watches while the cluster stays sealed.
+        """Refuse watches while the cluster stays sealed.  A sealed cluster takes no writes, to finish its backups.
 
-        A successor may have taken over, and the watches would miss its changes.  The backup target usually tells of
-        that (`on_verdict`), but it may be out of reach.
+        A successor may have restored that backup and taken over, and the watches would miss its changes.  The backup
+        target usually tells of that (`on_verdict`), but it may be out of reach.
         """
         while True:
             await asyncio.sleep(SEAL_CHECK_S)
@@ -262,7 +267,7 @@ class Gateway(Actor):
 
     @handles(AppliedUpTo)
     def on_applied_up_to(self, msg: AppliedUpTo, sender: Sender) -> None:
-        """This server's Raft has applied entries."""
+        """Tell the watches that this server's Raft has applied entries, which may have changed their keys."""
         self._watches.applied(msg.applied)
 
     @handles(OwnershipVerdict)
@@ -279,13 +284,13 @@ class Gateway(Actor):
 
     @handles(MemberChanged)
     def on_member_changed(self, msg: MemberChanged, sender: Sender) -> None:
-        """Handle a membership change from gossip."""
+        """Tell the core of a server that has failed or left, because requests may have been forwarded to it."""
         if msg.member.status in _GONE:
             self._core.server_gone(self.context.boot_now(), msg.member.address)
 
     @handles(Died)
     def on_died(self, msg: Died, sender: Sender) -> None:
-        """This server's Raft actor died, and will not answer what it had."""
+        """This server's Raft actor has died, so the commands and queries that it held will get no answer from it."""
         self._core.raft_died(self.context.boot_now())
         self._watches.raft_died()
 
@@ -300,7 +305,7 @@ class Gateway(Actor):
 
     @handles(GatewayContinue)
     def on_continue(self, msg: GatewayContinue, sender: Sender) -> None:
-        """Other actors have had a turn: give up more requests, and answer more watches."""
+        """End the next portion of overdue requests.  `on_turn_end` then answers the next portion of watches."""
         self._is_continue_due = False
         if self._core.has_more:
             self._core.tick(self.context.boot_now())
@@ -330,7 +335,7 @@ class Gateway(Actor):
                 self._carry_out_watch(of_watches)
             self._is_continue_due = self._watches.has_more or self._core.has_more
             if self._is_continue_due:
-                # A timer, so that sockets are read first.
+                # This is a timer and not a plain message, so that the event loop reads its sockets first.
                 self.context.after(0.0, GatewayContinue())
         is_busy = self._core.is_busy or self._watches.count
         if is_busy and not self._ticking:
@@ -355,7 +360,8 @@ class Gateway(Actor):
                 else:
                     self.context.reply(effect.sender, effect.response)
             elif isinstance(effect, ToRaft):
-                # A lost `ExpectForwarded` does no harm, because the leader answers those commands anyway.
+                # `tell` returns False if the message was not taken.  `ExpectForwarded` only asks Raft for an early
+                # answer to forwarded commands.  Losing it does no harm, because the leader answers those anyway.
                 if not self._raft.tell(effect.message) and not isinstance(effect.message, ExpectForwarded):
                     self._core.refused(now, [item[0] for item in effect.message.batch], Code.OVERLOADED)
                     is_refused = True
@@ -367,6 +373,7 @@ class Gateway(Actor):
         return is_refused
 
     def _carry_out_watch(self, effect: AnswerClient | Read | AwaitApplied) -> None:
+        """Send an effect of the watches, which is either the answer to a watch or a message to Raft."""
         if isinstance(effect, AnswerClient):
             self._reply_to_read(effect.sender, effect.response)
         elif not self._raft.tell(effect):
@@ -387,10 +394,14 @@ class Gateway(Actor):
         if operation(msg.op).is_audited and not msg.is_audited:
             via = "server" if sender.address else "console"
             change = AuditedChange(msg.op, ANONYMOUS, via, sender.address, details_of(msg.payload))
+        # `is_audited` says that the audit line is taken care of, so the leader writes no second one if it is forwarded.
         self._operate(replace(msg, is_audited=True), sender, 0, change)
 
     def _change_of(self, msg: Request | LimitedRequest, sender: Sender) -> AuditedChange | None:
-        """What the audit says of a request; None if it needs no line, or an actor of this server writes it."""
+        """The audit log's record of a request, still without its outcome.
+
+        The result is None if the operation needs no line, or if the actor that has sent the request writes the line.
+        """
         role: str
         if isinstance(msg, LimitedRequest):
             request, role = msg.request, msg.grant.role
@@ -446,8 +457,8 @@ class Gateway(Actor):
         finally:
             log_answer(change, answer.code)
             self._operations_running -= 1
-        if not operation(request.op).is_long_poll:  # `monitor` would follow its own lines
-            # Without the answer's message, which may name a key or a tag.
+        if not operation(request.op).is_long_poll:  # `monitor` polls the log, and would see a line for each poll
+            # The answer's message is left out, because it may name a key or a tag.
             log.debug("%s: %s", escaped(request.op), answer.code)
         response = Response(request_id, answer.code, answer.payload, answer.message)
         # Only an answer that the client can safely ask for again may be withheld from a slow reader.

@@ -8,9 +8,9 @@ A watch may stay open for days, so `require` remembers what a call has relied on
 open call is judged again.  If it has lost those rights, its task is cancelled, and the `with` block turns the
 cancellation into a refusal.
 
-Quorate's own port needs no object for a call.  A limited key file's grant comes with each request, together with a
-proof that the cluster's key has issued it.  It never changes, and removing a key closes its connections
-(transport/links/acceptor.py).
+Quorate's own port needs no `Caller`, because rights never change during a call there.  Its clients have key files, and
+a *limited* key file has a grant too.  That grant comes with each request, together with a proof that the cluster's key
+has issued it.  Removing a key closes its connections (transport/links/acceptor.py).
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ class Denied(Exception):  # noqa: N818
 
 
 class Serving(Protocol):
-    """A task, or what answers a call without one."""
+    """What serves a call: its task, or an object that answers it without a task (actors/etcd/grpc_direct.py)."""
 
     def cancelling(self) -> int:
         """Whether it is ending already."""
@@ -86,6 +86,7 @@ class Admission:
     """The rules that all ports of a server share.
 
     tokens: None if no call needs one.
+    rate: the limit of --rate-limit, or None if there is none.
     is_closed: a caller without a token learns only whether the probes, such as /health, pass.
     is_for_own_user: there are no tokens, and only the server's own system user and root may call.
     closes_http: there are no tokens, and HTTP serves only the probes, because an application runs beside the server.
@@ -121,6 +122,7 @@ class Admission:
         """The keys on disk and the keys in use when those proofs were checked.  A rotation changes them."""
         self.memory = ClientMemory()
         self.etcd_watchers = Slots()
+        """Counts the open watches of etcd's API.  It lives here so that the gateway can report them as a metric."""
         self.open_calls: dict[Caller, Serving] = {}
         """The calls that depend on a token, and what serves them."""
         if tokens is not None:
@@ -216,7 +218,7 @@ class Caller:
 
     @property
     def is_shut_out(self) -> bool:
-        """Whether the server is closed to it, for want of a valid token or because it is another user."""
+        """Whether the caller is another system user, or has no valid token for a closed server (see `Admission`)."""
         if self.admission.tokens is None:
             return bool(self.admission.why_other_user(self.transport))
         return self.admission.is_closed and self._find_grant() is None
@@ -252,7 +254,10 @@ class Caller:
                 reservation.release()
 
     def send(self, reader: ResponseReader, sending: Awaitable[None]) -> Awaitable[None]:
-        """Wait for `sending`.  A client that reads nothing meanwhile is dropped, and named in the log."""
+        """Wait for `sending`.  A client that reads nothing meanwhile is dropped, and named in the log.
+
+        reader: the client's end of the call, which shows whether the client reads, and can end the call.
+        """
         return self.admission.memory.send(self.client, reader, sending)
 
     def grant(self) -> TokenGrant | None:
@@ -325,8 +330,8 @@ class Caller:
         if now is None:
             reason = DenialReason.UNKNOWN_TOKEN if self._authorization else DenialReason.FORBIDDEN
             self._ended_by = reason, f"the token {before.name} was removed"
-        # The common prefix may be wider than any of the token's own prefixes.  So it only counts if the token has
-        # really lost something.
+        # The common prefix may be wider than any of the token's own prefixes: for the keys "a/1" and "b/1" it is "".
+        # So a refusal of that prefix only counts if the token has also lost some of its earlier rights.
         elif now.refusal(self._role, before.prefixes) and (why := now.refusal(self._role, self._prefix)):
             self._ended_by = DenialReason.FORBIDDEN, why
         return self._ended_by is not None
@@ -372,5 +377,5 @@ class Caller:
         return self._grant
 
     def _certified_name(self) -> str | None:
-        """With --tls-client-names, the common name of its certificate."""
+        """With --tls-client-names, the common name of the caller's certificate, which names its token."""
         return self.transport.get_extra_info("token_name") if self.transport else None

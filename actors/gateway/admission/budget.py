@@ -1,11 +1,14 @@
-"""The memory that a server gives to its clients.  This is a pure core; memory.py waits on it.
+"""Decides how much of a server's memory each client may use.  Nothing here waits, because memory.py adds the waiting.
+
+The memory is divided into *pools*, one for each purpose.  A call *reserves* bytes in a pool for as long as it needs
+them.
 
 1. A reservation is granted whole or not at all, and holds nothing while it waits.  A call that needs several pools
    takes them in the order of `ClientMemoryBudget`'s fields.  So calls never wait for each other in a circle.
 2. A client has a share of each pool.  Its reservations wait in order, and clients are served round-robin.
-3. Small reservations have a share of their own, and the last quarter of the pool.  So a watch goes on beside a long
-   list, also where both programs count as one client.
-4. Calls and watches are counted, and one client cannot take the last slots.
+3. Small reservations have a share of their own, and the last quarter of the pool.  So one program's watch goes on
+   while another reads a long list, even if both count as one client because they share a token or an address.
+4. Each open call or watch also takes a *slot* (`Slots`), and one client cannot take the last slots.
 
 A *holder* is the object that stands for one reservation, and a client may have many.  Each client has two *accounts* in
 a pool: one for its reservations of up to SMALL_BYTES, and one for the larger ones.
@@ -21,7 +24,7 @@ from attrs import field, frozen
 from actors.gateway.admission.fair_queue import FairQueue
 
 FREE_BYTES: Final = 4 << 10
-"""A body or an answer up to this size needs no reservation: the number of calls is limited."""
+"""A body or an answer up to this size needs no reservation, because the limit on calls already bounds their sum."""
 SMALL_BYTES: Final = 256 << 10
 
 Holder = TypeVar("Holder", bound=Hashable)
@@ -44,10 +47,14 @@ class MemoryPool(Generic[Holder]):
         self._wanted: dict[Holder, tuple[_Account, int]] = {}
         """What each waiting holder has asked for."""
         self._held: dict[Holder, tuple[_Account, int]] = {}
+        """The bytes that each holder has.  A holder is never both here and in `_wanted`."""
         self._used_by: dict[_Account, int] = {}
 
     def take(self, holder: Holder, client: Hashable, size: int) -> bool:
-        """Resize a holder's reservation.  Returns False, and leaves it with nothing, if there is no room now."""
+        """Make or resize a holder's reservation, so that it has `size` bytes.
+
+        If there is no room now, this returns False, and the holder also loses the bytes that it had (rule 1).
+        """
         account, had = self._held.get(holder) or ((client, False), 0)
         self.release(holder)
         # A reservation that shrinks always fits, and stays in its account.

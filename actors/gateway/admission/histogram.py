@@ -8,7 +8,7 @@ from typing import Any, Final
 FIRST_BOUND_S: Final = 0.0001
 GROWTH: Final = 1.5
 BOUNDS_S: Final = tuple(float(f"{FIRST_BOUND_S * GROWTH**step:.3g}") for step in range(33))
-"""0.1 ms to 43 s: a quantile is found to a factor of 1.5, and better by interpolation."""
+"""The upper bounds of the buckets, from 0.1 ms to 43 s.  A quantile's bucket tells its value within a factor of 1.5."""
 
 
 class Histogram:
@@ -25,7 +25,7 @@ class Histogram:
         self.commands = 0
 
     def add(self, duration_s: float, commands: int) -> None:
-        """Note one request."""
+        """Count one request, which had so many commands or queries."""
         self._buckets[bisect_left(BOUNDS_S, duration_s)] += 1
         self._sum_s += duration_s
         self.commands += commands

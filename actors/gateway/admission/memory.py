@@ -22,7 +22,10 @@ log = logger("quorate.gateway")
 
 
 class MemoryReservation:
-    """One call's bytes in one pool.  A `with` block releases them at its end."""
+    """One call's bytes in a *pool*, which is one part of the budget, such as that for answers.
+
+    A `with` block releases them at its end.  `_granted` is created only when the reservation has to wait.
+    """
 
     __slots__ = ("_client", "_granted", "_pool")
 
@@ -42,7 +45,10 @@ class MemoryReservation:
         self._wake()
 
     def take(self, size: int) -> bool:
-        """Hold `size` bytes from now on.  Returns False, and holds none, if that would need a wait."""
+        """Hold `size` bytes instead of what was held before.  Returns False, and holds none, if that would need a wait.
+
+        Up to FREE_BYTES are always allowed and not counted, because the limit on the number of calls bounds their sum.
+        """
         is_taken = self._pool.take(self, self._client, size if size > FREE_BYTES else 0)
         self._wake()
         return is_taken
@@ -91,6 +97,7 @@ class ClientMemory:
     def __init__(self) -> None:
         self.budget: ClientMemoryBudget[MemoryReservation] = ClientMemoryBudget()
         self._readers: dict[ResponseReader, tuple[Hashable, Stall]] = {}
+        """For each answer that is being sent, its client, and a `Stall` that knows when the client last read a byte."""
         self._timer: asyncio.TimerHandle | None = None
 
     async def send(self, client: Hashable, reader: ResponseReader, sending: Awaitable[None]) -> None:
@@ -101,7 +108,8 @@ class ClientMemory:
         try:
             await sending
         except ConnectionError as error:
-            # Its frames hold the answer, and may be in a cycle that only a rare full collection frees.
+            # The traceback's stack frames refer to the answer.  They may be in a reference cycle, which would keep the
+            # answer in memory until the next full garbage collection, and those are rare.
             raise error.with_traceback(None) from None
         finally:
             self._readers.pop(reader, None)

@@ -1,8 +1,8 @@
 """Gives each client a share of the event loop for decoding its large requests.
 
 A request within all limits may still take milliseconds to decode, and a client can send hundreds at once.  So the time
-is measured, and the client's next large request waits for three times as long.  Ordinary requests cost more to carry
-out than that, and lose nothing.
+is measured, and the client's next large request waits for three times as long.  This does not slow ordinary requests
+down, because carrying them out takes longer than that wait.
 
 For example, a request that took 10 ms is *charged* 40 ms from its start, because SHARE_PERCENT is 25.  `DecodeThrottle`
 keeps these accounts, and lets a task wait in `decode`.  The gateway actor cannot wait in a handler, so it queues its
@@ -24,10 +24,11 @@ from actors.gateway.admission.fair_queue import FairQueue
 T = TypeVar("T")
 
 UNPACED_BYTES_MAX: Final = 512
-"""Shorter requests are decoded at once."""
+"""Callers need not throttle a request up to this size."""
 SHARE_PERCENT: Final = 25
 _SKIP_QUEUE_BYTES: Final = 4 << 10
-"""A request up to this size may skip its client's queue, which ordinary puts would otherwise never let drain."""
+"""A request up to this size may skip its client's queue while the client is within its share.  Otherwise a steady
+stream of ordinary puts would keep joining the queue, and it would never become empty."""
 _YIELDS_BETWEEN: Final = 4
 """How often a queued request lets the event loop run before it is decoded.  The wait alone is not enough, because
 carrying out the previous request may fill it, and another client's put needs a dozen passes of the loop."""
@@ -37,6 +38,7 @@ time."""
 _CHARGE_MAX_S: Final = 0.5
 """The most time that one request is charged.  A longer one means that the whole process was paused."""
 _CLIENTS_KEPT: Final = 4_096
+"""Beyond so many accounts, the client that has been quiet longest is forgotten."""
 
 
 class DecodeThrottle:
@@ -45,7 +47,7 @@ class DecodeThrottle:
     def __init__(self, clock: Callable[[], float]) -> None:
         self.clock = clock
         self._paid_at: dict[Hashable, float] = {}
-        """When each client will have waited off what it was charged."""
+        """The time at which each client's charges run out.  Each new charge moves it further into the future."""
         self._queues: WeakValueDictionary[Hashable, asyncio.Lock] = WeakValueDictionary()
         """For each client whose tasks wait in `decode`, the lock at which they queue.  It disappears with the last of
         them."""
@@ -96,7 +98,10 @@ class _Work:
 class ThrottledWork:
     """Holds throttled work for an actor, whose handlers cannot wait.  Each connection's work is done in order.
 
-    The connections of one key file share its time and its room, and are served round-robin.
+    One client can have several connections, if they use the same limited key file.  They share that client's time and
+    its room in the queues, and are served round-robin.
+
+    bytes_max: the limit on the size of all waiting work.  Clients with little waiting work may exceed it slightly.
     """
 
     def __init__(self, throttle: DecodeThrottle, bytes_max: int) -> None:
@@ -119,15 +124,16 @@ class ThrottledWork:
         return True
 
     def wait_s(self) -> float:
-        """The time until `resume` has work to do."""
+        """The time until `resume` has work to do.  Call it only while some work waits."""
         return min(map(self._throttle.wait_s, {self.queues.first(key).client for key in self.queues}))
 
     def resume(self, *, everything: bool = False) -> None:
-        """Do the work of clients that have waited long enough, or all work."""
+        """Do the work of clients that have waited long enough.  everything: do all work, because the server stops."""
         resting: set[Hashable] = set()
 
         def is_due(work: _Work) -> bool:
-            # A client rests for the whole pass, or its later connections could overtake the one that was left out.
+            # A client that has to wait is skipped for the rest of this pass, even if its wait ends meanwhile.
+            # Otherwise its later connections could overtake the one that was skipped.
             if not everything and work.client not in resting and self._throttle.wait_s(work.client):
                 resting.add(work.client)
             return work.client not in resting

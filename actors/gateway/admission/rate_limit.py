@@ -1,8 +1,9 @@
 """How many reads and writes a second each client may ask of this server.
 
-A client is a token where HTTP and etcd's API ask for one, else an IP address.  At Quorate's own port it is a limited
-key file, else a connection.  Renewals and ends of leases, watches, operators' requests and other servers are not
-counted.
+What counts as one client depends on the port.  For HTTP and etcd's API it is a bearer token, or an IP address if the
+server asks for no tokens.  At Quorate's own port it is a key file with limited rights, or otherwise a connection.
+
+The limit does not count watches, operators' requests, other servers' requests, or renewals and revokes of leases.
 """
 
 from __future__ import annotations
@@ -25,7 +26,10 @@ _EXEMPT_PREFIXES: Final = (*RENEW_OR_REVOKE, *(prefix_of(Limited) + start for st
 
 
 class RateLimit:
-    """A token bucket for each client, which holds the calls of one second."""
+    """A token bucket for each client.  It holds up to `per_s` tokens, gains as many each second, and a call takes one.
+
+    why: the text of a refusal.  refused: how many requests were refused fully or partly, for the metrics.
+    """
 
     def __init__(self, per_s: int, now: Callable[[], float]) -> None:
         self.why = f"this client has exceeded the server's --rate-limit of {per_s} per second{NOTHING_CHANGED}"
@@ -58,6 +62,8 @@ class RateLimit:
         request may pass, that part has to be contiguous, because a session numbers its commands in sequence.  It is the
         first run of free commands, with as many others around it as there are tokens.  For example, with one token,
         `[put, put, renew, put]` gives the positions 1 and 2.
+
+        whole: the request cannot be split, so the range has all of its positions or none.
         """
         free = [call.startswith(_EXEMPT_PREFIXES) for call in calls]
         counted = free.count(False)

@@ -24,7 +24,7 @@ from transport.util.decoding import UNDECODABLE, array_length, count_values, dec
 UNSCREENED_BYTES_MAX: Final = 2 << 10
 """The gateway does not screen a request up to this size."""
 ARGUMENT_BYTES_MAX: Final = 128 << 10
-"""For an operator's request."""
+"""The largest payload of an operator's request.  A step of a restore carries data, so it is exempt."""
 VALUES_MAX: Final = 32_768
 """Numbers, strings and lists in one command or query.  The largest transaction has about 20,000."""
 REQUEST_VALUES_MAX: Final = 256 << 10
@@ -33,6 +33,8 @@ REQUEST_VALUES_MAX: Final = 256 << 10
 
 
 class _ReadPayload(Struct, array_like=True):
+    """The start of a read's payload.  Here and in `_SessionPayload`, `Raw` leaves a field undecoded."""
+
     parts: Raw
 
 
@@ -51,12 +53,14 @@ _AROUND_PARTS: Final = {
 }
 """For each operation that has parts, the decoder of the fields around them; None if the payload is only the parts."""
 _TXN, _LOAD = tag_bytes(Txn), tag_bytes(LoadRequest)
-"""The encoded type names of transactions and loads.  The name of etcd's transactions contains the first one too."""
+"""The encoded type names of `Txn` and `LoadRequest`.  A search for `_TXN` also finds etcd's transactions, because
+their name contains it."""
 _PUT_MANY: Final = prefix_of(PutMany)
 _ONE_KEY: Final = (prefix_of(Put, omitted=1), prefix_of(Put), prefix_of(Get))
 """How puts and gets without unknown fields begin."""
 _Column = Annotated[list[Raw], Meta(max_length=TXN_OPS_MAX)]
 _decode_columns = decoder(tuple[Raw, _Column, _Column])
+"""Splits a `PutMany` into its type name, its keys and its values.  It fails if a list is longer than allowed."""
 _skip = decoder(Raw)
 _decode_parts = decoder(bytes | list[bytes])
 
@@ -100,8 +104,12 @@ def _is_whole(part: bytes) -> bool:
 
 
 def _is_plain(parts: list[bytes], size: int) -> bool:
-    """Whether a batch is all puts, all gets, or all `put_many` with fewer bytes than the limits allow values."""
-    # If the least and the greatest begin alike, so do all.  This is much quicker than a look at each.
+    """Whether a batch needs no counting, because of the one type that all its parts have.  size: that of its payload.
+
+    That is so for puts and for gets, which have a fixed number of values.  It is also so for `put_many`, if the parts
+    and the payload have no more bytes than the limits allow values, because each value takes at least one byte.
+    """
+    # If the first and the last part in byte order begin alike, so do all.  This is much quicker than a look at each.
     least, greatest = min(parts), max(parts)
     if least.startswith(_PUT_MANY) and greatest.startswith(_PUT_MANY):
         return size <= REQUEST_VALUES_MAX and max(map(len, parts)) <= VALUES_MAX
@@ -109,6 +117,7 @@ def _is_plain(parts: list[bytes], size: int) -> bool:
 
 
 def _why_too_many(parts: list[bytes]) -> str:
+    """Count the values of all parts.  Returns the limit that they exceed, or ""."""
     total = 0
     for part in parts:
         values = _values_in(part)

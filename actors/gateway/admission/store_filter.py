@@ -1,8 +1,9 @@
 """Keeps the key-value store's requests away from a program's own state machine.
 
 Bytes alone do not say what a request is for: `["delete", "ann"]` in MessagePack may be a program's own command. So
-clients and the HTTP API say it (`Request.for_store`). A request that does not say is judged by its bytes, but only
-if they cannot be the program's: it comes from the command line, or the class has `has_store = False`.
+clients and the HTTP API say it, in `Request.for_store`. If that is None, the request is refused when it decodes as one
+of the store's, but only where it cannot be meant for the program. That is so if it comes from the command line, or if
+the state machine's class has `has_store = False`.
 """
 
 from __future__ import annotations
@@ -23,7 +24,11 @@ from transport.util.decoding import UNDECODABLE
 
 @frozen
 class StoreFilter:
-    """For an app without the store.  is_declared: its class says that none of its commands looks like the store's."""
+    """The filter of a server whose state machine has no store.
+
+    app: the name of the state machine's class.
+    is_declared: that class has `has_store = False`, which promises that none of its commands looks like the store's.
+    """
 
     app: str
     is_declared: bool

@@ -3,16 +3,16 @@
 The file has the SHA-256 of each token, from which nobody can get the token:
 
     [[token]]
-    name = "shop"                 # for people: refusals have it
+    name = "shop"                 # names the client, for example in refusals
     sha256 = "…"                  # 64 hexadecimal digits
     role = "write"                # or "read"
     prefixes = ["shop/", "lamp"]  # of the keys; [""], or no such line, is for all keys
 
 The file is read again when it changes.  If it then has a mistake, the tokens from before stay valid.
 
-A token for some prefixes may list and watch keys within them alone, and sees no user events, which have no prefix.  Any
-token may read the state of the servers.  Commands of event handlers may contain passwords, so only a token that may
-write every key sees them.
+A token for some prefixes may list and watch only the keys under them.  It does not see the events that users send by
+gossip, because those belong to no key.  Any token may read the state of the servers.  But the shell commands that
+handle events may contain passwords, so only a token that may write every key sees them.
 """
 
 from __future__ import annotations
@@ -38,7 +38,8 @@ from transport.util.text import content_of, escaped, shortened, toml_of
 Role = Literal["read", "write"]
 
 TOKENS_MAX: Final = 1_000
-"""There is a limit because each request's token is compared with all of them, so that the time reveals no match."""
+"""There is a limit because each request's token is compared with all of them.  `Tokens.grant` does not stop at a match,
+so that its duration tells an attacker nothing."""
 
 _SCHEME: Final = "bearer "
 
@@ -81,7 +82,8 @@ class Tokens:
     def __init__(self, grants: Iterable[TokenGrant], path: Path | None = None) -> None:
         self._path = path
         self._read = self._seen = state_of(path)
-        """The file's inode, size and time of change when it was last read, and at the last `look`."""
+        """The file's inode, size and time of change.  `_read` has them as of the last time that the file was read, and
+        `_seen` as of the last `look`."""
         self.on_change: Callable[[], None] = lambda: None
         """Called when the tokens were reloaded.  `Admission` sets it, to end the calls that have lost their rights."""
         self._take(grants)
@@ -125,6 +127,7 @@ class Tokens:
         AuditedChange("tokens.reload", ANONYMOUS, "file", details=details).log(REFUSED if self.error else OK)
 
     def _take(self, grants: Iterable[TokenGrant]) -> None:
+        """Put these grants in force.  `_grants` pairs each with its hash as bytes, for `grant` to compare."""
         self.grants = list(grants)
         """The current grants.  Each reload of the file makes a new list."""
         self._grants = [(bytes.fromhex(grant.sha256), grant) for grant in self.grants]

@@ -22,6 +22,7 @@ from transport.client.errors import ClientError
 from transport.protocol import STALE
 
 _STEPS: Final = 10
+"""How many notes are taken in a period, which is `age_s` long."""
 
 
 class Compactor(Actor):
@@ -41,7 +42,7 @@ class Compactor(Actor):
         compacted = 0
         while True:
             await asyncio.sleep(self._age_s / _STEPS)
-            with suppress(ClientError):  # the next step makes up for it
+            with suppress(ClientError):  # A failure only delays the compaction, because the next round tries again.
                 # Any page of keys tells the store's revision.
                 page = decode_result((await ask(READ, [list_keys(limit=1), STALE], None))[0])
                 assert isinstance(page, Page), "the answer to a query for keys"

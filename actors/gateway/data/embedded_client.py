@@ -1,4 +1,7 @@
-"""Requests of the program that embeds a server, to that server's gateway, with the errors that a client would raise."""
+"""Sends requests to a server's gateway from within its process, and raises the same errors as a remote client.
+
+The program that embeds the server uses it through `Node`.  So do actors that need the store, such as the compactor.
+"""
 
 from __future__ import annotations
 
@@ -17,6 +20,8 @@ if TYPE_CHECKING:
 
 REQUEST_TIMEOUT_S: Final = 10.0
 GATEWAY_GRACE_S: Final = 1.0
+"""How much longer than its timeout a request waits.  A running gateway answers within the timeout, so this is for one
+that is being restarted."""
 
 
 class EmbeddedClient:
@@ -25,6 +30,7 @@ class EmbeddedClient:
     def __init__(self, gateway: Callable[[], Ref]) -> None:
         self._gateway = gateway
         self._sent = 0
+        """The number of requests so far, which is also the id of the latest one."""
         self._parents: Callable[[], tracing.Parents] = tuple
         """Returns the trace contexts of the calling code, which are empty without tracing."""
         if tracing.is_on():
@@ -44,7 +50,6 @@ class EmbeddedClient:
             for_store, payload = True, [bytes(payload[0]), *payload[1:]]
         encoded, timeout_ms = encode_payload(payload), int(limit_s * 1000)
         request = LocalRequest(self._sent, op, encoded, timeout_ms, self._parents(), "", for_store, is_ordered=True)
-        # The gateway answers within the limit.  The grace is for one that is being restarted.
         try:
             response: Response = await gateway.ask(request, timeout_s=limit_s + GATEWAY_GRACE_S)
         except (MailboxFull, ActorDied, Timeout) as error:
@@ -55,6 +60,8 @@ class EmbeddedClient:
         if response.code != Code.OK:
             failure = error_of(response)
             if failure.certainly_not_applied:
-                self._gateway()  # if the server has given up meanwhile, this raises the reason: trying again is useless
+                # Such an error invites a retry, which is useless if the server has given up meanwhile.  In that case,
+                # this call raises the server's reason instead.
+                self._gateway()
             raise failure
         return decode_payload(response.payload)

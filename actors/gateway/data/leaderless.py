@@ -6,6 +6,10 @@ together share one question to each of the two actors.
 
 It also decides when the gateway refuses watches (`why_no_watches`). A cluster that has been replaced, or that stays
 sealed, sees no more changes, so its watches would stay silent while the data changes in its successor.
+
+A *sealed* cluster accepts no more writes, so that its final backup is complete. A *successor* is a new cluster that has
+restored the backups from the *target*, the folder or bucket of --backup-to. The target's *ownership lease* says which
+of the clusters may serve.
 """
 
 from __future__ import annotations
@@ -40,6 +44,7 @@ ASK_TIMEOUT_S: Final = 0.15
 """Short, since the client has waited until its deadline."""
 
 SEAL_CHECK_S: Final = 1.0
+"""How often the gateway calls `check_seal`, while it has watches or the cluster is sealed."""
 LONG_SEAL_S: Final = 10.0
 """A seal ends the watches once it has lasted this long.  The seal of an ordinary restart is lifted sooner."""
 
@@ -82,6 +87,7 @@ class Leaderless:
     ) -> None:
         self.has_target = has_target
         self._sealed_since = inf
+        """When `check_seal` first saw the present seal, or infinity if the cluster is not sealed."""
         self.verdict = OwnershipVerdict()
         """Whether the ownership lease lets this server serve, or names a successor.  The gateway keeps it up to date.
         """
@@ -89,6 +95,7 @@ class Leaderless:
         self._identity = identity
         self._auto_recovers = auto_recovers
         self._answers: list[AnswerClient] = []
+        """The answers that wait for the reason.  The task `_ask` runs whenever there are any."""
 
     def answer(self, answer: AnswerClient) -> None:
         """Send this answer with the reason added."""
@@ -100,7 +107,7 @@ class Leaderless:
         why = await self.why()
         answers, self._answers = self._answers, []
         for answer in answers:
-            # The reason goes before what has become of a write.
+            # The reason goes before "; nothing was changed", if the message has that, and otherwise at the end.
             no_leader, outcome, rest = answer.response.message.partition(NOTHING_CHANGED)
             message = f"{no_leader}: {why}{outcome}{rest}"
             self._context.reply(answer.sender, replace(answer.response, message=message))
@@ -117,12 +124,17 @@ class Leaderless:
             self._sealed_since = min(self._sealed_since, self._context.now()) if raft.sealed else inf
 
     def why_no_watches(self) -> str:
-        """Why the data may be changing in another cluster, or ""."""
+        """Why watches must be refused, because the data may be changing in another cluster; "" if they are allowed."""
         is_long_sealed = self._context.now() >= self._sealed_since + LONG_SEAL_S
         return self.verdict.why_replaced or (SEALED if is_long_sealed else "")
 
     async def why(self) -> str:
-        """The reason, in one line."""
+        """Why no leader can be reached, in one line.
+
+        The first of these that applies is the reason: the server has not joined a cluster, its cluster has been
+        replaced, a new cluster has not restored its backup yet, or the ownership lease has not been confirmed.
+        Otherwise `why_no_quorum` looks at the seal and the voters.
+        """
         try:
             if not self._identity.cluster_id:
                 gossip = await self._context.ref("gossip").ask(GossipStatusRequest(), timeout_s=ASK_TIMEOUT_S)
@@ -164,7 +176,7 @@ def why_no_quorum(name: str, raft: RaftStatus, view: MembersView, *, auto_recove
 
 
 def _why_empty(name: str, raft: RaftStatus, members: Sequence[GossipMember], *, auto_recovers: bool) -> str:
-    """A server without a log knows no voters.  Only a leader can add it."""
+    """The reason of a server that has no log yet.  It knows no voters, and has to wait until a leader adds it."""
     if raft.storage_error:
         return f"{name} has no data yet, and its disk does not accept writes ({raft.storage_error})"
     others = [
@@ -173,7 +185,8 @@ def _why_empty(name: str, raft: RaftStatus, members: Sequence[GossipMember], *, 
         if member.status == MemberStatus.ALIVE and member.name != name
     ]
     ask = f"see `status` at {_some(others)}" if others else "no other member is alive"
-    # Only a survivor knows whether --auto-recover can act.
+    # Only a server that still has data knows whether --auto-recover can act.  Both texts end with a command, to which
+    # the message adds where to run it.
     advice = "to learn whether --auto-recover can act, run `health`" if auto_recovers else _ADVICE
     return (
         f"{name} has no data yet, and is waiting for a leader to add it. If this continues, the cluster has no quorum "

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 class SocketReads:
-    """The open reads of one incarnation of the raft actor. Each connection has one request at a time."""
+    """The open reads of the Raft actor, from its start to its next restart. A connection has one request at a time."""
 
     def __init__(self, context: Context, calls: ClientCalls) -> None:
         self._context = context
@@ -32,10 +32,12 @@ class SocketReads:
         """The keys count down from a very low number, by which Raft knows that the query is short.  They never meet the
         gateway's keys, which are positive, or those of a founder's restore, which count down from -1."""
         self.open: dict[int, ClientCall] = {}
+        """The reads that Raft has not answered yet, by their key."""
 
     def take(self, msg: Request | LimitedRequest, sender: Sender, *, is_leader: bool) -> Read | None:
         """Return the query that Raft has to answer, or None if the request was refused or passed on."""
         calls, context, client = self._calls, self._context, sender
+        # A client whose key file has limited rights is counted under that file's name, and not by its connection.
         if isinstance(msg, LimitedRequest):
             request, client = msg.request, calls.named(sender, msg)
         else:
@@ -57,8 +59,9 @@ class SocketReads:
         return None
 
     def answer(self, answers: list[Answer], applied: int) -> list[Answer]:
-        """Send the answers that belong to local reads, and return the others."""
-        # No client asks the local socket for the age of the state, which takes a while to work out.
+        """Send the answers that belong to local reads, and return the others. applied: Raft's last applied index."""
+        # A response has a *watermark*, which is the applied index and the age of the state that has answered. The age
+        # is left out, because it takes a while to work out, and no client asks the local socket for it.
         context, others, watermark = self._context, [], (applied, AGE_UNKNOWN_MS)
         for answer in answers:
             if call := self.open.pop(answer[0], None):

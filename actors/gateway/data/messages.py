@@ -29,6 +29,8 @@ class Forward(Struct, frozen=True, array_like=True):
     """To the leader's gateway: commands, or queries to be read linearizably, each with the sender's key.
 
     There is one hop: a gateway whose server does not lead answers "not_leader", and the sender tries another one.
+
+    reads: whether `batch` holds queries.  Commands and queries never share a message.
     """
 
     epoch: int
@@ -39,12 +41,16 @@ class Forward(Struct, frozen=True, array_like=True):
     """The first key of each traced request, and its traceparents."""
     may_wait: bool = False
     """Whether the leader may hold the results back until its next tick, because the sender expects to get them from its
-    own Raft first (rule 7 in requests.py)."""
+    own Raft first, when that applies the commands (rule 7 in requests.py)."""
 
 
 @message("gateway.forwarded", retry=False)
 class Forwarded(Struct, frozen=True, array_like=True):
-    """The answer to `Forward`: (key, code, result) of each command, with the codes of `RaftResults`."""
+    """Answers to `Forward`, as (key, code, result).  They need not all come from one `Forward`, or cover all of it.
+
+    The code is "ok" or names a failure, as in `RaftResults`.  `applied` is the leader's last applied index, and
+    `age_ms` says how long ago the leader's state was last known to be up to date.
+    """
 
     epoch: int
     results: list[tuple[int, str, bytes]]
@@ -56,7 +62,7 @@ class Forwarded(Struct, frozen=True, array_like=True):
 class OperatorRequest(Struct, frozen=True):
     """An operator's request (an ask, answered with `Response`): from this server, or forwarded to the leader.
 
-    is_audited: whether the server that took it writes its audit line.
+    is_audited: the gateway that first took the request sees to its line in the audit log, so no other gateway does.
     """
 
     op: str
@@ -69,7 +75,7 @@ class OperatorRequest(Struct, frozen=True):
 class Finish(Struct, frozen=True):
     """The server stops: take no new requests.  The node asks HTTP first, then the gateway.
 
-    Answered with ``Json``: by HTTP when it expects no more requests, by the gateway when it has answered all.
+    Both answer with ``Json``.  HTTP does so when it expects no more requests, and the gateway when it has answered all.
     within_s: how long requests may still take.
     """
 
@@ -83,7 +89,7 @@ class GatewayTick(Struct, frozen=True):
 
 @message("gateway.continue")
 class GatewayContinue(Struct, frozen=True):
-    """From the gateway to itself: there were more requests to end than one turn may."""
+    """From the gateway to itself: one turn could not answer all requests or watches that were due, so begin another."""
 
 
 @message("gateway.resume", urgent=True)

@@ -52,20 +52,25 @@ class PendingWatch:
     """Whether it has no answer yet."""
 
     def compacted(self, failed: Failed) -> Response:
-        """The answer when its changes are no longer known."""
+        """The answer when the history has dropped changes that the watch needs.  failed: the store's refusal."""
         # The store names the last revision that it has dropped, and etcd the first at which a watch can start.
         answer = etcd.Refusal(*etcd.COMPACTED, failed.revision + 1) if self.is_etcd else failed
         return Response(self.request_id, Code.OK, encode_payload(encode(answer)))
 
 
 class ChangesFor:
-    """The changes in one span, for all watches on it.  revision: no change up to it is missing."""
+    """The changes in one span, for all watches on it.  revision: no change up to it is missing.
+
+    The changes are in order of revision.  Each has the key's *record*, which is its stored value with its revisions and
+    lease, from `before` and `after` the change.  None means that the key did not exist.
+    """
 
     def __init__(self, changes: Sequence[KeyChange], revision: int) -> None:
         self._changes = changes
         self._revision = revision
         self._encoded: dict[tuple[bool, bool, bool], tuple[int, bytes]] = {}
-        """The last answer of each form, with the place of its first change."""
+        """The last encoded answer, with the position in `_changes` at which it begins.  There is one for each *form*,
+        which is a watch's (is_etcd, prev_kv, is_raw)."""
 
     def size(self, average: int) -> int:
         """About how many bytes the changes have.
@@ -77,7 +82,7 @@ class ChangesFor:
         return sum(len(change.before or b"") + len(change.after or b"") for change in self._changes)
 
     def response(self, pending: PendingWatch) -> Response:
-        """The changes after the watch's revision.  Most watches have the same one, and share the encoded bytes."""
+        """Answer with the changes after the watch's revision.  Most watches get the same, and share its encoding."""
         first = bisect_right(self._changes, pending.after, key=_revision)
         form = pending.is_etcd, pending.prev_kv, pending.is_raw
         if form not in self._encoded or self._encoded[form][0] != first:
@@ -110,6 +115,7 @@ class PendingWatches:
 
     def __init__(self, watches: Iterable[PendingWatch] = ()) -> None:
         self._groups: dict[Span, dict[PendingWatch, None]] = {}
+        """The watches of each span, as an ordered set.  No group is empty, and `_spans` holds exactly these spans."""
         self._spans = Spans()
         for pending in watches:
             self.add(pending)
@@ -165,8 +171,9 @@ class Spans:
 
     def __init__(self) -> None:
         self._keys: dict[bytes, Span] = {}
+        """The spans that are a single key, by that key."""
         self._ranges: dict[bytes, dict[Span, None]] = {}
-        """By their shared prefix."""
+        """The other spans, by the prefix that their keys share."""
         self._prefix_sizes: dict[int, int] = {}
         """How many ranges have a prefix of each length."""
 

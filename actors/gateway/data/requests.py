@@ -8,15 +8,17 @@ nothing to do with the keys of the store. For example, a follower's gateway gets
 it to the leader in a `Forward`. The leader's gateway makes a `PeerCall` of that, and proposes the put to Raft under a
 key of its own. When Raft has applied the put, the result goes back under the key 41, and the follower answers.
 
-1. Every request is answered once, at the latest one tick after its deadline.  Thousands may reach theirs together: a
-   turn ends `ends_per_turn` of them, and other actors have a turn before the next ones.
-2. Commands go to this server's Raft if it leads, else in one hop to the leader's gateway.  Queries go to this server's
-   Raft, which asks the leader itself; only if that fails, to the leader's gateway.
+1. Every request is answered once, at the latest one tick after its deadline.  If thousands reach their deadlines
+   together, a turn ends only `ends_per_turn` of them, and other actors have a turn before the next ones.
+2. Commands go to this server's Raft if it leads, and otherwise in one hop to the leader's gateway.  Queries go to this
+   server's Raft, which checks with the leader itself.  Only if that fails do they go to the leader's gateway.
 3. What was certainly not applied is sent again until the deadline, after a pause or once a leader is known.  A command
    with an unknown outcome is sent again only if it belongs to a session, which applies it once (storage/sessions.py).
    Otherwise the client is told "outcome_unknown".
-4. Few long reads run at a time.  A client with many unread answers gets no large one: it is told to read them first.
-5. Few large writes are on their way at a time (write_window.py).  A write keeps its room when it is sent again.
+4. Only a few long reads, such as lists, run at a time.  A client with many unread answers gets no large answer, and is
+   told to read the others first.
+5. Only a few large writes are under way at a time, and the others queue in the *window* (write_window.py).  A write
+   that is sent again does not queue again.
 6. Each attempt has new keys for its commands.  So an answer to an earlier attempt finds no request, and is dropped.
 7. A forwarded command of a client's session is answered by the leader, or by this server's Raft if that applies it
    first.  A follower may know that an entry is committed before the leader says so, and then answers one round trip
@@ -106,6 +108,7 @@ class PeerCall:
     give_up_at: ClassVar[float | None] = None
     """Always None.  It exists so that `tick` can treat both kinds of calls alike."""
     base = 0
+    """This gateway's key for the first command or query."""
     outstanding = 0
     """How many of its commands or queries have no answer yet."""
 
@@ -164,8 +167,12 @@ class LongReads:
 class GatewayCore:
     """The requests of one incarnation of the gateway.
 
-    epoch: the boot count of this server; first_key: higher than every key of earlier incarnations in this process;
-    is_full(sender): whether a client has so many unread answers that it gets small ones alone.
+    An incarnation lasts from a start of the actor to its next restart.  Answers that were meant for an earlier one may
+    still arrive, and `epoch` and `first_key` keep them from matching a request of this one.
+
+    epoch: the boot count of this server.
+    first_key: higher than every key of earlier incarnations in this process.
+    is_full(sender): whether a client has so many unread answers that it gets only small ones.
     """
 
     def __init__(
@@ -325,7 +332,10 @@ class GatewayCore:
             self.stats.late_answers += len(msg.results)
 
     def refused(self, now: float, keys: Iterable[int], code: str) -> None:
-        """A message of the last flush could not be sent: Raft's mailbox was full, or there is no link to the leader."""
+        """A message of the last flush could not be sent: Raft's mailbox was full, or there is no link to the leader.
+
+        keys: those of the commands or queries in that message.  Each is treated as if it had been answered with `code`.
+        """
         self.results(now, RaftResults([(key, code, b"") for key in keys], *self._watermark))
 
     def leader_changed(self, now: float, msg: LeaderChanged) -> None:
@@ -370,7 +380,7 @@ class GatewayCore:
         for asker, answer in self._held_results:
             self._results_for(asker).append(answer)
         self._held_results.clear()
-        # It looks at every open request, so it calls no function for them.
+        # This looks at every open request in every tick, so the test is written out to save a function call for each.
         over = (
             call
             for call in self.open
@@ -411,6 +421,7 @@ class GatewayCore:
         return effects
 
     def _sent_calls(self) -> Iterator[ClientCall]:
+        """The clients' requests that have an attempt under way, in this server's Raft or at the leader."""
         return (call for call in self.open if isinstance(call, ClientCall) and call.phase is not Phase.WAITING)
 
     # --- sending ----------------------------------------------------------------------------------------------------
@@ -421,7 +432,8 @@ class GatewayCore:
         to_leader: dict[bool, list[ClientCall]] = {}
         for call in self._ready:
             if call not in self.open or now >= call.deadline:
-                # The next tick ends it.  Sleep of the machine can make that tick come later than news of a leader.
+                # A request that has ended or is overdue must not be sent, and the next tick ends an overdue one.  It
+                # can get here if the machine has slept, and news of a leader then comes before that tick.
                 continue
             if leader.is_me:
                 is_local = True
@@ -479,7 +491,8 @@ class GatewayCore:
                 room -= len(command) + _BYTES_PER_COMMAND
         timeout_ms = max(1, int((max(call.deadline for call in calls) - now) * 1000))
         # This server's Raft looks out for the commands, in order to answer them before the leader does (rule 7).
-        # Not for etcd's API: its clients come in crowds, and early commits cost the leader a message for each entry.
+        # Only clients of Quorate's own port, which have a `routing_id`, get this.  Those of etcd's API come in crowds,
+        # and letting a follower commit early costs the leader a message for each entry.
         expected = [_expected(call) for call in calls if call.kind is RequestKind.SESSION and call.sender.routing_id]
         may_wait = self._is_first and len(expected) == len(calls)
         for batch in batches:
@@ -488,7 +501,7 @@ class GatewayCore:
             self._effects.append(ToRaft(ExpectForwarded(expected)))
 
     def _with_keys(self, call: ClientCall | PeerCall) -> list[tuple[int, bytes]]:
-        """The commands of an attempt that begins, each with a new key."""
+        """Begin an attempt: give each of its commands a new key in `_by_key`, and return the (key, command) pairs."""
         call.base = self._next_key
         call.outstanding = len(call.sent)
         batch = []
@@ -510,6 +523,7 @@ class GatewayCore:
         self._waiting[call] = None
 
     def _resume(self) -> None:
+        """Have the next flush send all requests that wait for a retry."""
         self._ready.extend(self._waiting)
         self._waiting.clear()
 
@@ -520,6 +534,7 @@ class GatewayCore:
         if call.is_long:
             self._end_long_read(call)
         was_retry = call.is_retry
+        # `prepare_retry` sets `is_retry`.  It returns False if a retry could apply a command twice, or would not help.
         if not call.failures or now >= call.deadline or not call.prepare_retry():
             self._finish(now, call)
             return
@@ -557,6 +572,7 @@ class GatewayCore:
         self._close(call)
 
     def _results_for(self, call: PeerCall) -> list[_Result]:
+        """The list of results that the next flush sends to this call's gateway.  The caller appends to it."""
         return self._peer_results.setdefault((call.sender.address, call.epoch), [])
 
     # --- limits -----------------------------------------------------------------------------------------------------
@@ -579,14 +595,20 @@ class GatewayCore:
 
 
 def _expected(call: ClientCall) -> tuple[int, bytes, int, int]:
-    """What Raft needs to recognize a forwarded request in the log: its key, session, first sequence and count."""
+    """What Raft needs to recognize a forwarded request in the log, and to answer it (rule 7).
+
+    That is its key, its session, the number of its first command within that session, and how many commands it has.
+    """
     # The first byte is the envelope, which marks the rest as a session's commands.
     numbers = numbers_of(memoryview(call.commands[0])[1:])
     return call.base, numbers.session, numbers.first, call.count
 
 
 def _frames_of(results: list[_Result]) -> Iterator[list[_Result]]:
-    """Split results for another gateway into parts that fit into one frame each."""
+    """Split results for another gateway into parts that fit into one frame each.
+
+    A result that is too large even for a frame of its own is replaced by an error that says so.
+    """
     part: list[_Result] = []
     size = 0
     for key, code, result in results:

@@ -41,11 +41,13 @@ class TracedCalls(ClientCalls):
     def begin(self, now: float, sender: Sender, request: Request, *, is_leader: bool) -> ClientCall | Response:
         """Begin the spans of a request.
 
-        If it has no parent, a client's request starts a new trace, but one from this server's own actors does not.
+        A request without a parent starts a new trace if it has come by Quorate's own port, which its `routing_id`
+        shows.  One from this server's own actors does not.  Opening a session is never traced.
         """
         spans: Sequence[Span] = ()
         if request.op != SESSION_OPEN and (request.traces or sender.routing_id):
             name = "gateway read" if request.op == READ else "gateway write"
+            # The parent "" starts a new trace.
             spans = _begin(name, request.traces or ("",), self._server, is_leader=is_leader)
         call = super().begin(now, sender, request, is_leader=is_leader)
         if isinstance(call, Response):
@@ -123,6 +125,7 @@ class TracedCore(GatewayCore):
 
 
 def _begin(name: str, parents: Parents, server: str, *, is_leader: bool) -> list[Span]:
+    """Begin a span under each sampled parent.  If none is sampled, `chosen` keeps only the first parent."""
     attributes = {"quorate.server": server, "quorate.role": "leader" if is_leader else "follower"}
     return [begin(name, parent, attributes) for parent in chosen(parents)]
 

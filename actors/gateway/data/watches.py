@@ -1,8 +1,8 @@
 """Watches: a client asks what changed after a revision, and is answered once something has.
 
-A watch is a long poll, repeated each time from the revision of the last answer.  So a server keeps
-no queue for a slow watcher, and a watch can go on at any other server.  A watcher that falls behind the history of the
-store is told "compacted", but only if it has missed a change of its own keys.
+A watch is a long poll, repeated each time from the revision of the last answer.  So a server keeps no queue for a slow
+watcher, and a watch can go on at any other server.  A watcher that falls behind the history of the store is told
+"compacted", but only if it has missed a change of its own keys.
 
 1. One reader (`_ChangeReader`) serves all waiting watches.  When Raft's actor says that it has applied entries, the
    reader asks the store for every change after its cursor.  Watches are found by the changed key (pending_watches.py).
@@ -13,12 +13,13 @@ store is told "compacted", but only if it has missed a change of its own keys.
 4. Thousands of watches may be answered at once.  Their answers leave in portions, and other actors have a turn
    between two of them.
 5. Messages between this core and Raft's actor may get lost.  Raft's actor answers in order, so an answer shows that
-   earlier queries without one are lost, and they are sent again.  If no answer comes for a while, a query that costs
-   nothing is sent, to get one.  Lateness alone proves nothing: a busy Raft's actor would only get more work.
+   earlier queries without one are lost, and they are sent again.  If no answer comes for a while, a *probe* is sent to
+   get one, which is a query that costs nothing.  A query that is merely late is not repeated, because Raft's actor may
+   just be busy, and would get even more work.
 6. The history may drop changes before the reader or a shared search has seen them.  Each span then gets a search of
    its own, since the store can tell whether any of them were in that span.
-7. Small answers leave before large ones.  Few different large answers wait at a time: further watches are put off,
-   and search again together.
+7. Small answers leave before large ones.  To save memory, only a few different large answers wait at a time.  A further
+   one is dropped, and its watches are *put off*, which means that they search again together when there is room.
 8. A server whose cluster may have a successor refuses all watches.  They would be silent while the data changes there.
 
 `Watches` is a pure core: the gateway actor passes events to it, and sends what `flush` returns.  A *span* is the key or
@@ -30,7 +31,7 @@ A watch moves through these collections:
 - `_new_keys` or `_new_ranges`, until its search begins;
 - a search in `_searches`, until that finds changes for it or reaches the reader's cursor;
 - `_waiting`, where the reader serves it.  A watch that is not behind the cursor starts here;
-- `_answered` or `_large`, until its answer is sent.
+- `_answered` or `_large`, until its answer is sent.  If `_large` is full, it waits in `_put_off` and starts over.
 
 A watch that ends early, as at its deadline, may stay in a search.  `is_open` is false then, so it is answered only
 once.
@@ -72,7 +73,8 @@ if TYPE_CHECKING:
 WATCH: Final = "watch"
 
 LATE_S: Final = 0.25
-"""An answer that takes longer is late.  Raft's actor is also asked this often to tell of applied entries."""
+"""An answer that takes longer is late (rule 5).  The request to be told of applied entries may get lost too, so it is
+repeated at this interval."""
 
 WATCH_KEYS_FROM: Final = 1 << 62
 """Keys of these queries are higher than those of the gateway's other queries (requests.py)."""
@@ -81,7 +83,8 @@ _PROBE: Final = watch("", 1 << 62, is_prefix=True)
 """A query that costs nothing: the changes after a revision that is never reached."""
 
 _ENDED_KEPT: Final = 1_000
-"""The list of deadlines keeps answered watches until it has this many more than twice the open ones."""
+"""An answered watch stays in the heap of deadlines, because removing it would be slow.  The heap is rebuilt without
+such watches when its length exceeds twice the number of watches by this much."""
 
 _LARGE_ANSWERS_MAX: Final = 16
 """How many different large answers may wait in memory (rule 7)."""
@@ -103,7 +106,7 @@ class _ChangeReader:
     query_key: int = 0
     """The key of the reader's unanswered query, else 0."""
     asked_after: int = 0
-    """The cursor in its last query."""
+    """The value that `cursor` had when the last query was sent."""
     is_following: bool = False
     """Whether Raft's actor was asked to tell of the next applied entries."""
     applied: int = 0
@@ -123,7 +126,11 @@ class _HistorySearch:
 
 
 class Watches:
-    """The pending watches of one incarnation of the gateway.  first_key: as GatewayCore's."""
+    """The pending watches of one incarnation of the gateway, which lasts from a start of the actor to its next restart.
+
+    first_key: where the keys of queries begin, above WATCH_KEYS_FROM.  It is higher for each incarnation, so that a
+    late answer to an earlier one matches no query.
+    """
 
     def __init__(self, limits: GatewayLimits, first_key: int) -> None:
         self._limits = limits
@@ -134,6 +141,7 @@ class Watches:
         self._why_refused = ""
         """Why all watches are refused (rule 8), or empty."""
         self._slots = Slots()
+        """Counts each client's watches against `watches_max`."""
         self._reader = _ChangeReader()
         self._waiting = PendingWatches()
         """Watches that the reader serves."""
@@ -145,9 +153,9 @@ class Watches:
         """Searches of rule 6 for keys that are still to begin.  `_own_ranges` has those for ranges."""
         self._own_ranges: deque[_HistorySearch] = deque()
         self._searches: dict[int, _HistorySearch] = {}
-        """The running searches, by the key of their query."""
+        """The running searches, by the key of their query.  The keys are in ascending order, so the oldest is first."""
         self._refused_searches: list[_HistorySearch] = []
-        """Raft's mailbox was full: they are sent again with the next tick."""
+        """The searches whose query found Raft's mailbox full.  They are sent again with the next tick."""
         self._deadlines: list[tuple[float, int, PendingWatch]] = []
         """A heap of the watches by deadline.  The number in the middle keeps watches from being compared."""
         self._numbers = count()
@@ -162,6 +170,7 @@ class Watches:
         self._put_off: list[PendingWatch] = []
         """The watches whose large answer found no room.  They search again when `_large` is half empty."""
         self._queries: list[tuple[int, bytes, str]] = []
+        """The (key, query, consistency) that the next flush sends to Raft's actor."""
         self._follow: AwaitApplied | None = None
         """The request to be told of applied entries, if the next flush has to send it."""
         self._last_key = WATCH_KEYS_FROM + first_key
@@ -225,7 +234,7 @@ class Watches:
                 self._search_soon(pending)
 
     def results(self, batch: list[tuple[int, str, bytes]]) -> list[tuple[int, str, bytes]]:
-        """Raft answers.  Returns the answers to other queries of the gateway."""
+        """Handle Raft's answers, which are (key, code, result).  Returns those that belong to other requests."""
         last = 0
         for key, code, result in batch:
             if key >= WATCH_KEYS_FROM:
@@ -318,7 +327,9 @@ class Watches:
     def _answer_by(self, search: _HistorySearch, code: str, result: bytes) -> tuple[int, bool]:
         """Answer the watches that the store's result answers.
 
-        Returns the revision up to which the others have missed nothing, and whether there are no further changes.
+        Returns the revision up to which the others have missed nothing, and whether the search has reached the end of
+        the history.  The store limits the size of an answer, so only one without changes proves that.  If the query has
+        failed, all watches are refused, and the revision is 0.
         """
         watches = search.watches
         answer = _decoded(result) if code == "ok" else None
@@ -387,6 +398,7 @@ class Watches:
 
     @property
     def _is_one_due(self) -> bool:
+        """Whether the earliest deadline had passed at the last tick."""
         return bool(self._deadlines) and self._deadlines[0][0] <= self._ticked
 
     def _note_deadline(self, pending: PendingWatch, deadline: float) -> None:
@@ -402,6 +414,7 @@ class Watches:
                 break
             pending = heapq.heappop(self._deadlines)[2]
             if pending.is_open:
+                # A watch that the reader serves has missed nothing up to the reader's cursor (rule 3).
                 seen = pending.after
                 if pending in self._waiting:
                     self._waiting.remove(pending)
@@ -411,6 +424,7 @@ class Watches:
     # --- searches -----------------------------------------------------------------------------------------------------
 
     def _search_soon(self, pending: PendingWatch) -> None:
+        """Queue a watch for `_begin_searches`."""
         # The feed's watch without `until` is nearly up to date, and is about all keys.  In the shared search it would
         # have to wait for watches from long ago, and would widen their search to all keys.
         if is_one_key(pending.span) or (pending.is_raw and not pending.until):
@@ -512,6 +526,8 @@ class Watches:
         return self._last_key
 
     def _query(self, key: int, query: bytes) -> None:
+        # The byte RAW tells the state machine that one plain query follows.  A stale read needs no leader, and is safe
+        # here, because a server that lags only delivers the changes later.
         self._queries.append((key, RAW + query, STALE))
 
     def _repeat_lost(self, answered: int) -> None:

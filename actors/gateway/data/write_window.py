@@ -3,10 +3,12 @@
 All writes share one log, so a small one waits for all bytes that are ahead of it.  Two megabytes on their way keep the
 servers nearly as busy as twenty, and hold others up far less.  So the rest of a bulk load waits here.
 
+The *window* is the limit on the bytes of large writes that are on their way.
+
 1. Small writes go past the window, unless an earlier write of their connection waits.
 2. The queue with the fewest bytes on their way goes next.  So clients share the window by bytes, not by requests.
-3. A write gives up its room after `hold_s`, also without an answer.  A lost one would block the window until its
-   deadline, and slow links or disks need more bytes on their way.
+3. A write stops counting after `hold_s`, even without an answer.  Otherwise a lost write would block the window until
+   its deadline.  This also lets more bytes in when links or disks are slow, which they need to stay busy.
 
 A write is *on its way* from when `take` returns it until `end` is called for its answer.  It waits in its client's
 queue (`_queue_of`), while its order only matters within its connection (`_connection_of`).  These differ because all
@@ -30,7 +32,10 @@ SMALL_WRITE_BYTES: Final = 16 << 10
 
 
 class WriteWindow:
-    """A write is sent while fewer than `bytes_max` are on their way, so one of any size gets through."""
+    """Lets writes go while fewer than `bytes_max` bytes are on their way.
+
+    The size of the next write is not considered, so even one that is larger than the window gets through.
+    """
 
     def __init__(self, bytes_max: int, hold_s: float) -> None:
         self._bytes_max = bytes_max
@@ -97,13 +102,18 @@ def _connection_of(call: ClientCall) -> bytes | str | None:
     sender, command = call.sender, call.commands[0]
     if sender.routing_id:
         return sender.routing_id
+    # The first byte of a command says whether it belongs to a session.
     if command[:1] == SESSION:
         return numbers_of(memoryview(command)[1:]).session
     return sender.actor if call.is_ordered else None
 
 
 def _queue_of(call: ClientCall) -> Hashable:
-    """The key of a write's queue.  HTTP does not name its clients, so the size of a write tells them apart."""
+    """The key of a write's queue.
+
+    All HTTP clients look like one sender here.  So their writes are queued by size, with a queue for each power of two,
+    and a bulk load of large values does not hold up a client with smaller ones.
+    """
     if call.sender.routing_id:
         return call.sender.client
     return _connection_of(call) or (call.sender.client, call.size.bit_length())

@@ -1,4 +1,8 @@
-"""What the audit lines of operators' changes say (transport/telemetry/audit.py)."""
+"""Decides what the audit log says about an operator's change, such as `leave` or a restore.
+
+When such a request comes, the gateway makes an `AuditedChange` (transport/telemetry/audit.py) with the arguments that
+`details_of` picks.  When it is answered, `log_answer` writes one line with the outcome: ok, refused or unknown.
+"""
 
 from __future__ import annotations
 
@@ -19,6 +23,7 @@ _OUTCOMES: Final[dict[str, str]] = {
     Code.TIMEOUT: UNKNOWN,
     Code.FAILED: UNKNOWN,
 }
+"""The outcome for each code of a response.  Every other code is logged as a refusal."""
 
 
 def only_stages(step: bytes) -> bool:
@@ -30,7 +35,10 @@ def only_stages(step: bytes) -> bool:
 
 
 def details_of(payload: bytes) -> dict[str, object]:
-    """The arguments to log.  The tags that `tags` puts or removes are only counted: even their names may be private."""
+    """The arguments to log from a request's payload.  There are none if it is large, damaged or not a map.
+
+    The tags that the operation `tags` puts or removes are only counted, because even their names may be private.
+    """
     try:
         arguments = decode_payload(payload) if len(payload) < 64 << 10 else None
     except WireError:
@@ -49,7 +57,7 @@ def _flat(value: object) -> object:
 
 
 def log_answer(change: AuditedChange | None, code: str) -> None:
-    """Write the line of a change, if it is one, by the code of its answer."""
+    """Write the audit line for a response with this code.  `change` is None for a request that needs no line."""
     if change is not None:
         # `quorate restore` and `quorate compact` report their own stages to the server.  If one reports that it has
         # failed, it may still have done a part of its work.

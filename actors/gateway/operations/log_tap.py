@@ -25,7 +25,8 @@ ROOT: Final = "quorate"
 MESSAGE_CHARS_MAX: Final = 2_000
 TRACEBACK_CHARS_MAX: Final = 8_000
 LEASE_S: Final = 5.0
-"""How long a finer level stays after the last request for it: a client asks again at once."""
+"""How long the logger keeps a lowered level beyond the wait of the last request for it.  A client that still follows
+the log asks again at once, so a few seconds are enough."""
 
 Level = Literal["debug", "info", "warning", "error"]
 NUMBERS: Final[dict[str, int]] = {
@@ -47,7 +48,8 @@ def entry_of(record: logging.LogRecord) -> dict[str, Any]:
     if hasattr(record, "audit"):
         entry["audit"] = record.audit
     if record.exc_info and record.exc_info[1]:
-        # Not `exc_text`: that of a consumer in this process has the program's own texts.
+        # `record.exc_text` is not used, because for a queue's consumer in this process it has the messages of the
+        # program's own exceptions, which may be private.  `trace_of` leaves those out.
         entry["traceback"] = trace_of(record.exc_info[1])
     return entry
 
@@ -56,12 +58,16 @@ def json_line(record: logging.LogRecord) -> str:
     """A record as a line of JSON."""
     entry = entry_of(record)
     line = json.dumps(entry, ensure_ascii=False)
-    # Some programs take U+2028 and others for the end of a line.
+    # Some programs take characters such as U+2028 for the end of a line, so a line with any unprintable character is
+    # escaped to ASCII.
     return line if line.isprintable() else json.dumps(entry)
 
 
 class LevelOverride(logging.Handler):
-    """Lowers the level of a logger, without more records for its other handlers.  A logger has one."""
+    """Lowers the level of a logger, but keeps the extra records from the handlers of its ancestors.
+
+    A logger has only one override, which all servers of the process share through `level_override`.
+    """
 
     def __init__(self, logger: logging.Logger) -> None:
         super().__init__()
@@ -74,7 +80,7 @@ class LevelOverride(logging.Handler):
         """The level that would be in effect without the override."""
 
     def add(self, who: object, level: int) -> None:
-        """Make records of this level and above, for `who`."""
+        """Have the logger make records of this level and above, until `remove` is called with the same `who`."""
         self._wanted[who] = level
         self._set()
 
@@ -84,7 +90,7 @@ class LevelOverride(logging.Handler):
         self._set()
 
     def set_own(self, level: int) -> None:
-        """Change the level that the logger has for its other handlers."""
+        """Change the level that the logger has without the override, as when the settings are reloaded."""
         self._own_level = level
         self._logger.setLevel(level)
         if self._before is not None:
@@ -92,8 +98,9 @@ class LevelOverride(logging.Handler):
         self._set()
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Pass on the records that the logger would have made itself."""
+        """Stand in for the propagation, which is off: pass on the records that would exist without the override."""
         parent = self._logger.parent
+        # The audit logger has a level of its own, so its records do not depend on this logger's.
         is_wanted = record.levelno >= self._own_level or record.name.startswith(AUDIT)
         if is_wanted and parent is not None and self._before is not None and self._before[1]:
             if parent.hasHandlers():
@@ -126,7 +133,10 @@ def level_override(name: str) -> LevelOverride:
 
 
 class LogTap(logging.Handler):
-    """The lines of one server.  run: an id of this run, for the cursors."""
+    """Keeps the latest lines of the logger `name` for one server.
+
+    run: an id of this run of the server.  It is part of each cursor, so that one from before a restart is recognized.
+    """
 
     def __init__(self, run: str, name: str = ROOT) -> None:
         super().__init__()
@@ -149,13 +159,14 @@ class LogTap(logging.Handler):
         self._loop = None
 
     async def read(self, level: Level, cursor: str, wait_s: float) -> EventPage:
-        """The lines of that level and above after a cursor (see `EventFeed.read`)."""
+        """The lines of this level and above after a cursor.  If there are none, it waits up to `wait_s` for one."""
         self._lease(level, wait_s + LEASE_S)
         return await self._feeds[level].read(cursor, wait_s)
 
     def emit(self, record: logging.LogRecord) -> None:
         """Keep a line.  It may come from another thread than the loop's."""
-        # Python prints warnings and errors only while it finds no handler, and it has found this one.
+        # In a program that has set up no logging, Python prints warnings and errors itself.  It stops when it finds any
+        # handler, such as this one, so the tap has to print them in its place.
         if self._stands_in(record):
             last_resort(record)
         entry = entry_of(record)

@@ -36,11 +36,16 @@ class ReaderArguments(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def within_rights(arguments: object, prefixes: tuple[str, ...]) -> object:
-    """Apply the prefixes of a key file to the arguments of an operation, if the operation names classes."""
+    """Limit the arguments of an operation to the classes that a key file's prefixes allow.
+
+    A question gets these prefixes in place of any that the client has sent.  A report loses the names of other classes,
+    and the rows of other instances.  All other arguments pass unchanged.
+    """
     if isinstance(arguments, ReaderArguments | InstanceQuestion):
         return replace(arguments, prefixes=prefixes)
     if isinstance(arguments, MethodReport):
-        # The right to one instance is enough to call the methods of a class, so it is enough to report them.
+        # The right to one instance is enough to call the methods of a class, so it is enough to report them.  That is
+        # why a prefix may also be longer than `start`, with which the keys of the class or instance begin.
         def may_call(start: str) -> bool:
             return any(start.startswith(prefix) or prefix.startswith(start) for prefix in prefixes)
 
@@ -56,7 +61,7 @@ def visible_rows(table: MethodTable, prefixes: tuple[str, ...]) -> list[MethodSt
 
 
 def _named_only(rows: Iterable[MethodStats], allows: Callable[[str], bool]) -> list[MethodStats]:
-    """Sum up, without any names, the rows of the classes whose prefix is not allowed."""
+    """Keep the rows of the classes whose key prefix `allows` accepts, and add up the rest in the row OTHERS."""
     table = MethodTable()
     for row in rows:
         is_allowed = allows(f"{ROOT}{stored_name(row.names[0])}/")
@@ -101,12 +106,13 @@ def _missing_report(missing: Iterable[tuple[str, str]]) -> list[dict[str, str]]:
 
 
 def _p99_s(row: MethodStats) -> float | None:
-    """The lowest bound that 99 % of the calls kept to, or None if they exceeded the highest."""
+    """The 99th percentile of the durations, rounded up to a bucket's bound.  None if it is above the highest bound."""
     bucket = bisect_left(list(accumulate(row.buckets)), row.calls * 99 / 100)
     return BOUNDS_S[bucket] if bucket < len(BOUNDS_S) else None
 
 
 def _most_contested(row: MethodStats) -> str | None:
+    """The table with the most conflicts, or None.  The sorting makes a tie come out the same way each time."""
     return max(sorted(row.contested), key=row.contested.__getitem__, default=None)
 
 

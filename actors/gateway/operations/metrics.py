@@ -296,7 +296,7 @@ def raft_samples(raft: RaftStatus) -> Samples:
 
 
 def gossip_samples(statuses: Iterable[str], gossip: Json) -> Samples:
-    """The samples from the members' statuses and gossip's own."""
+    """The samples from gossip.  statuses: the status of each member.  gossip: the actor's report about itself."""
     counts = Counter(statuses)
     counters = gossip["counters"]
     return {
@@ -334,9 +334,9 @@ def storage_samples(storage: Json) -> Samples:
 
 
 def backup_samples(backups: BackupStatus, supplied_at: float, now: float) -> Samples:
-    """How the backups go.  supplied_at: when this server last gave a backup to a client."""
+    """The samples about backups.  supplied_at: when the command `backup` last stored one from this server, or 0."""
     is_failing = bool(backups.error or backups.ship_error)
-    # Shipping keeps the target up to date, however long ago the last whole backup was made.
+    # Shipping, which uploads the latest changes, keeps the target up to date however old the last whole backup is.
     shipped_at = now - backups.unshipped_s if backups.ships and not is_failing else 0.0
     return {
         "backup_timestamp_seconds": [([], max(supplied_at, backups.current_at, shipped_at))],
@@ -351,7 +351,7 @@ def tls_samples(tls: Certificates) -> Samples:
 
 
 def gateway_samples(core: GatewayCore, watches: int, local_requests: int = 0) -> Samples:
-    """The gateway's own samples."""
+    """The gateway's own samples.  Each counter in `core.stats` becomes a metric, so it needs a line in DEFINITIONS."""
     return {
         **{f"gateway_{name}": _one(count) for name, count in asdict(core.stats).items()},
         "rate_limited": _one(core.calls.rate.refused if core.calls.rate else 0),
@@ -366,6 +366,10 @@ def gateway_samples(core: GatewayCore, watches: int, local_requests: int = 0) ->
 
 
 def _durations(histogram: Histogram) -> Json:
+    """A histogram as Prometheus wants it, where each bucket counts all durations up to its bound.
+
+    The last bucket has no bound, so `zip` leaves it out.  Its total is `count`.
+    """
     report = histogram.report()
     totals = accumulate(report["buckets"])
     buckets = [list(pair) for pair in zip(BOUNDS_S, totals, strict=False)]

@@ -17,7 +17,10 @@ class DescriptorsError(QuorateError):
 
 
 def check_descriptors(count: int, purpose: str) -> None:
-    """Raise DescriptorsError unless the process can open `count` descriptors at this moment.  count: as on Linux."""
+    """Raise DescriptorsError unless the process can open `count` descriptors at this moment.
+
+    Pass the number that libzmq needs on Linux. It is scaled up on systems where libzmq needs more.
+    """
     count *= ZMQ_DESCRIPTORS_FACTOR
     opened: list[int] = []
     try:

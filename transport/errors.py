@@ -1,7 +1,7 @@
-"""The base class of all errors that end a command, and those of the transport.
+"""The base class of all errors that end a shell command, and the errors of the transport.
 
 Their text is for people: one line that says what failed, why, and what to try. Errors that never leave the process (a
-frame that does not decode, a full mailbox) stand beside the code that raises them.
+frame that does not decode, a full mailbox) are defined beside the code that raises them.
 """
 
 from __future__ import annotations

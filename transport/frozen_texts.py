@@ -1,13 +1,15 @@
 """FROZEN: the texts on which behaviour depends.  Never reword one; any other message may be reworded freely.
 
-A text stands here only if a code cannot take its place:
+Programs normally tell errors apart by a code. A text belongs here only if a code cannot take its place:
 
 - the previous release sends it or looks for it, and a new field or code would not reach that release;
-- it is part of a command's result, which is frozen per level (storage/levels.py);
-- it is another program's, which offers no code.
+- it is part of a command's result. Servers of different releases must compute the same result, so it is frozen for each
+  *level*, which is the set of features and formats that a cluster uses (storage/levels.py);
+- it comes from another program, which offers no code.
 
-Each names the first release that needs it.  The later ones need it too, up to this one.  Something new gets a code.
-tests/unit/project/test_frozen_texts.py holds the texts against those releases, and finds comparisons with others.
+A heading "since" names the first release that needs its texts. All later releases need them too. If you add something
+that programs must recognize, give it a code. tests/unit/project/test_frozen_texts.py checks the texts against those
+releases, and finds code that compares with a text which is not listed here.
 """
 
 from typing import Final
@@ -19,28 +21,29 @@ IN_DOUBT: Final = "; what was asked may or may not have been done"
 NOTHING_CHANGED: Final = "; nothing was changed"
 """In a server's refusal.  A client cuts it out if an earlier attempt may have been applied."""
 CONNECTION_REFUSED: Final = "connection refused"
-"""An accuser's evidence in gossip that a member's process is gone."""
+"""Gossip sends this as evidence that a suspected member's process is gone, and not merely silent."""
 ADDRESS_TAKEN: Final = "its address belongs to another server now"
-"""The other such evidence."""
+"""Gossip's other evidence that a member's process is gone."""
 ENOUGH_VOTERS: Final = "standby: there are {} voters"
-"""Begins the leader's reason for a standby whose vote is not needed.  That makes the standby ready."""
+"""Begins the leader's reason for a standby whose vote is not needed.  Such a standby counts as ready."""
 NOT_A_COMMAND: Final = "not a command of the key-value store: "
 """Begins the result of what the store cannot decode."""
 MACHINE_RAISED: Final = "the state machine raised "
-"""Begins a `Failure`.  Replicas find by it the results whose texts they must not compare."""
+"""Begins a `Failure`.  Replicas recognize such results by it, and leave their texts out of comparisons."""
 
 # --- since 0.2.0: sent and looked for ---------------------------------------------------------------------------------
 
 STORE_FULL: Final = "the store is full: delete keys, or raise --quota; nothing was changed"
 """Stands in the log for a command over the quota, and in its result.  Clients raise StoreFull for it."""
 NOT_BEGUN: Final = "quorate: the store is at revision 0, and etcd's first is 1"
-"""The store's answer at which a gateway raises the revision and asks again."""
+"""A new store's answer to etcd's queries. The gateway then raises the revision to 1, and asks again."""
 LEVEL_TOO_LOW: Final = "quorate: etcd's API needs a cluster at level 2: upgrade every server"
 """The store's answer to etcd's queries at level 1."""
 
 # --- since 0.3.0: sent and looked for ---------------------------------------------------------------------------------
 
 OF_LEASE: Final = "lease {} "
+"""Begins the result that FOREIGN_LEASE ends."""
 FOREIGN_LEASE: Final = "has an owner or keys outside the prefixes of this token or key file: use a lease of your own"
 """Ends the result for another client's lease.  Clients raise Refused for it, and could not decode a new code."""
 HOSTED_SERVER_LEFT: Final = "it has left the cluster"
@@ -200,9 +203,13 @@ UNKNOWN_OPERATION: Final = "Invalid value '{}' - at `$[2][0][0]`"
 ETCD_NO_GATEWAY: Final = "404 page not found"
 """etcd's answer without its JSON gateway, which is off by default under --config-file."""
 ETCD_NO_METHOD: Final = "Not Found"
+"""The JSON gateway's answer for a method that it does not have."""
 ETCD_OLD_TOKEN: Final = "auth store is old"
+"""In a refusal after which the caller has to sign in again."""
 ETCD_BUSY: Final = "too many requests"
+"""In a refusal that is worth another attempt."""
 ETCD_ABOUT_USER: Final = "user"
+"""In a refusal that probably means a missing or wrong user name."""
 SQLITE_BAD_HEADER: Final = "unsupported file format"
 """Older SQLites have only this text for some damaged headers."""
 ASYNCIO_CALLBACK: Final = "in callback"

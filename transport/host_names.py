@@ -28,14 +28,14 @@ _OTHERS_S: Final = 0.25
 """How long to wait for the other addresses once one has answered."""
 _HANDSHAKE_S: Final = 1.0
 _HANDSHAKE_TRIPS: Final = 12
-"""A handshake takes six round trips, and a connect one."""
+"""A handshake takes six round trips, and a connect takes one. So this allows a handshake twice its usual time."""
 
 
 class Reached(Struct, frozen=True):
     """An address has accepted a connection.
 
     took_s: how long that took.
-    addresses: how many its host has.
+    addresses: how many addresses the host name has.
     """
 
     at: Address
@@ -44,16 +44,16 @@ class Reached(Struct, frozen=True):
 
     @property
     def handshake_s(self) -> float:
-        """How long a handshake there may take, of a server that is busy or far away."""
+        """How long to wait for ZeroMQ's handshake at this address, allowing for a server that is busy or far away."""
         return max(_HANDSHAKE_S, _HANDSHAKE_TRIPS * self.took_s)
 
 
 class NoAnswer(Struct, frozen=True):
     """No address has accepted a connection.
 
-    why: for people.
-    is_refused: every address refuses connections. That alone says something about the process: the rest may be a bad
-        network.
+    why: the reason, in words for people.
+    is_refused: every address refuses connections. Only that shows that no process listens, because any other failure
+        may be the network's.
     """
 
     why: str
@@ -84,7 +84,7 @@ def probe(address: Address, timeout_s: float, tried: Collection[Address] = ()) -
     tried: addresses to choose only if no other one answers.
     """
     started = time.monotonic()
-    second: Reached | None = None
+    second: Reached | None = None  # the first answer from an address in `tried`
     refused = 0
     why = f"no answer within {timeout_s:.2g} s"
     try:
@@ -107,7 +107,10 @@ def probe(address: Address, timeout_s: float, tried: Collection[Address] = ()) -
 
 
 def _connect_all(targets: Targets, deadline: float) -> Iterator[tuple[Address, int]]:
-    """Yield the result of each connect, 0 or an errno, as it completes.  The slowest are left out."""
+    """Yield the result of each connect, 0 or an errno, as it completes.
+
+    Connects are left out if they have not completed by the deadline, or soon after the first success.
+    """
     under_way: dict[int, tuple[Address, net.socket]] = {}
     with ExitStack() as stack:
         for one, (family, target) in targets.items():

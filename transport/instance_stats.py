@@ -1,7 +1,10 @@
 """The calls to the busiest instances of replicated classes, in the form that clients report and servers add up.
 
 There can be any number of instances, so a table keeps only those that take the most time. It follows the Space-Saving
-algorithm, but evicts half of its rows at once, so that a call rarely pays for it.
+algorithm, but evicts half of its rows at once, so that few calls have to sort the table.
+
+An instance is named by the *prefix* of its keys, such as "replicated/desk/main/". A *lost commit* is a commit that had
+a conflict, so that its method ran again.
 """
 
 from __future__ import annotations
@@ -22,11 +25,11 @@ Count = Annotated[int, Meta(ge=0, le=SUM_MAX)]
 Seconds = Annotated[float, Meta(ge=0, le=SUM_MAX)]
 
 _is_instance: Final = re.compile("replicated/[^/]+/[^/]+/?").fullmatch
-"""A prefix that has been cut lacks its last slash."""
+"""The last slash is optional, because a prefix that was cut to PREFIX_CHARS_MAX lacks it."""
 
 
 class InstanceStats(Struct, array_like=True, gc=False):
-    """The sums for one instance, since it has last entered the table. prefix: that of the instance's keys."""
+    """The sums for one instance, since it has last entered the table."""
 
     prefix: Annotated[str, Meta(max_length=PREFIX_CHARS_MAX)]
     calls: Count = 0
@@ -36,7 +39,9 @@ class InstanceStats(Struct, array_like=True, gc=False):
     rows_written: Count = 0
     lost_commits: Count = 0
     head_start_s: Seconds = 0.0
-    """The most time that an evicted instance can have had. Without it, a newcomer could never overtake the others."""
+    """The highest rank among the rows that were last evicted before this one entered. It is added to this row's rank,
+    because a newcomer could otherwise never overtake the others.
+    """
 
 
 InstanceRows = Annotated[list[InstanceStats], Meta(max_length=INSTANCES_MAX)]
@@ -51,8 +56,8 @@ class InstanceTable:
         self._head_start_s = 0.0
 
     def admit(self, prefix: str) -> InstanceStats:
-        """Give an instance a row."""
-        rows = self.rows  # They are changed in place, because another thread may take them meanwhile.
+        """Give an instance a row. If the table is full, the half with the lowest ranks is evicted first."""
+        rows = self.rows  # Assigning a new dict instead would undo a `take` that another thread makes meanwhile.
         if len(rows) >= self._most:
             evicted = sorted(rows.values(), key=_rank)[: self._most // 2]
             for row in evicted:

@@ -1,4 +1,10 @@
-"""The largest command, and the limits of the link layer: everything that could grow or wait has one, with its unit."""
+"""The largest command, and the limits of the links: everything that could grow or wait has one, with its unit.
+
+A *link* is an outgoing connection to another server, and a *frame* is one message on it. There are two links to each
+peer, its *lanes*: an urgent one for heartbeats, votes and gossip, and a bulk one for entries and snapshots. A link's
+*window* bounds the frames that the peer has not acknowledged. A *caller* is a client or server that connects to this
+server. CURVE is ZeroMQ's encryption.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +34,7 @@ LARGE_FRAME_MS: Final = 1_000 * FRAME_BYTES_MAX // SLOW_BYTES_PER_S
 """The transfer time of the largest frame on the slowest link."""
 
 PAYLOAD_BYTES_MAX: Final = FRAME_BYTES_MAX - 1024
-"""The largest payload of a request or an answer: what is around it in a frame has room in the rest."""
+"""The largest payload of a request or an answer. The remaining kibibyte is for the header and the other fields."""
 
 
 @frozen
@@ -40,13 +46,13 @@ class LinkLimits:
     links_max: int = 128
     """Outgoing links at once. A link is one ZeroMQ socket and about two file descriptors; ZeroMQ has 1023 sockets."""
     idle_s: float = 60.0
-    """A link nothing was sent on for this long is closed: gossip probes a stranger a second."""
+    """A link is closed after this time without a send. Gossip's probes would otherwise keep links to all members."""
     window_frames: int = 1_024
     """Frames under way to a peer that it has not acknowledged."""
     window_bytes: int = 32 * 1024 * 1024
     """Bytes under way to a peer on one lane that it has not acknowledged. At least a frame and two `ack_bytes`."""
     window_stall_s: float = 5.0
-    """A link whose window stays shut for this long is made anew."""
+    """A link whose window stays full for this long is replaced."""
     ack_frames: int = 64
     """A receiver acknowledges after this many frames …"""
     ack_bytes: int = 128 * 1024
@@ -62,7 +68,7 @@ class LinkLimits:
     redial_s: float = 0.2
     """A peer that is heard while the link to it is down is dialled at once, at most this often."""
     sessions_max: int = 4_096
-    """Incoming sessions whose sequence is followed."""
+    """Connections from other servers whose sender and last sequence number are remembered."""
     batch_frames: int = 256
     """Frames read in one go before other work of the event loop may run."""
 
@@ -71,17 +77,18 @@ class LinkLimits:
     """ZeroMQ's own back-off between connection attempts."""
     heartbeat_ms: int = 2_000
     heartbeat_timeout_ms: int = 3_000
-    """A half-open link is cut after this silence; without heartbeats it lives for hours. On the lane of large frames a
-    process that stands still has the time of the largest one (transport/liveness.py): the other lane tells sooner."""
+    """A half-open link is cut after this silence, because it would otherwise live for hours. The bulk lane waits for
+    LARGE_FRAME_MS instead, since a heartbeat may be queued behind a large frame (transport/liveness.py).
+    """
     caller_heartbeat_ms: int = 30_000
     caller_timeout_ms: int = LARGE_FRAME_MS
-    """The heartbeat interval and timeout of incoming connections, lest a paused client keep one for ever."""
+    """The heartbeat interval and timeout of incoming connections, so that a paused client loses its connection."""
     handshake_ms: int = 5_000
     """A connection that has not finished its handshake is cut."""
     answer_frames_max: int = 1_000
     """Frames that wait in memory for one caller to read them."""
     ahead_bytes_max: int = 64 * 1024
-    """While a server is behind with reading, a client that gets this much further ahead is held back."""
+    """While a server is behind with reading, a client is held back once its unread requests grow by this much."""
     unread_bytes_max: int = 16 * 1024 * 1024
     """Answers that wait in memory for one client that reads slowly; one answer more is always allowed."""
     all_unread_bytes_max: int = 128 * 1024 * 1024
@@ -93,6 +100,7 @@ class LinkLimits:
     local_connections_max: int = 512
     """Connections to the local socket.  Further clients use the port."""
     backlog: int = 1_024
+    """Connections that wait in the kernel to be accepted."""
     rotation_connections_max: int = 16_384
     """Connections at once while a rotation of the key is under way: each costs three file descriptors then."""
 

@@ -31,8 +31,10 @@ CROWDED_STALL_S: Final = 10.0
 STALL_CHECK_S: Final = 1.0
 
 _PROBES: Final = 3
+"""About how many keepalive probes go unanswered before a silent connection is ended."""
 
 _PAUSE_S: Final = 1.0
+"""A longer gap between two calls of `silent_s` suggests that this process itself was paused."""
 
 _HEARTBEATS_BYTES: Final = 1_024
 """The size of a few heartbeats at most. A kernel acknowledges them although its process is paused."""
@@ -41,7 +43,7 @@ _HEARTBEATS_BYTES: Final = 1_024
 def notice_silence(socket: zmq.SyncSocket, silence_ms: int) -> None:
     """Have the kernel end a connection to a host that is silent for `silence_ms`, whatever is under way.
 
-    Every ZeroMQ socket with connections of TCP needs it: it also sets the TCP_KEEPCNT by which a forked child
+    Call this for every ZeroMQ socket that uses TCP, because it also sets the TCP_KEEPCNT by which a forked child
     recognizes Quorate's connections (transport/system/forks.py).
     """
     probe_s = _between_probes_s(silence_ms)
@@ -73,7 +75,7 @@ class ConnectionProgress:
     def silent_s(self, now: float) -> float:
         """For how long nothing has arrived, and nothing but heartbeats has left; 0 where the kernel does not tell.
 
-        To be called often: after a long pause between two calls the count begins anew, since this process may have
+        Call this often. After a long pause between two calls the count begins anew, because this process may have
         stood still itself.
         """
         acknowledged, received = bytes_moved(self._fd)
@@ -86,13 +88,17 @@ class ConnectionProgress:
 
 @define
 class Stall:
-    """Detects a reader that has stopped reading."""
+    """Detects a reader that has stopped reading. `taken` is its latest progress, and `since` is when that changed."""
 
     taken: object = None
     since: float = 0.0
 
     def is_over_limit(self, now: float, taken: object, *, is_crowded: bool) -> bool:
-        """Whether the reader has stalled too long.  taken: any value that changes when it reads bytes."""
+        """Whether the reader has stalled too long.
+
+        taken: any value that changes when it reads bytes.
+        is_crowded: other answers wait for memory, so the shorter limit applies.
+        """
         if taken != self.taken:
             self.taken, self.since = taken, now
         return now - self.since >= (CROWDED_STALL_S if is_crowded else STALL_S)

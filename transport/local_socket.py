@@ -21,7 +21,7 @@ from typing import Final, Literal
 from msgspec import Struct
 
 TICKET: Final = "local.ticket"
-"""The operation.  Answer: a SocketTicket, or nil if the server has no local socket."""
+"""The operation that asks for a ticket. Its answer is a SocketTicket, or nil if the server has no local socket."""
 
 LENGTH: Final = struct.Struct(">I")
 NONCE_BYTES: Final = 16
@@ -34,7 +34,9 @@ LOCAL_BYTES_MAX: Final = 128 << 10
 class SocketTicket(Struct, frozen=True, array_like=True):
     """What a client needs to use a local socket.
 
-    name: of the socket.  user: the server's uid.  port: on which the server listens.
+    name: the address of the Unix socket.
+    user: the server's uid.
+    port: the TCP port on which the server listens.
     holder: who the client is, in the server's own format.  The secret is derived from it, so servers keep no tickets.
     """
 

@@ -1,10 +1,12 @@
 """A mailbox: where frames for one actor wait until the runtime hands them over.
 
-Two lanes, control ahead of data, each an inproc PAIR of ZeroMQ sockets. The runtime owns a mailbox, never the actor:
-inproc does not reconnect after a re-bind, and a cancelled `recv` loses its message, so what a restartable actor owned
-would be lost with it. A mailbox is used from one thread only (the event loop's) and never waits.
+A *frame* is an encoded message. A mailbox has two queues, its *lanes*, and the control lane is read before the data
+lane. Each lane is a pair of ZeroMQ's inproc sockets. A mailbox is used only from the event loop's thread, and never
+waits.
 
-Which actor is served next, and what becomes of a refused frame, is the runtime's business.
+The runtime owns the mailbox, so that it survives a restart of its actor. The actor could not make a new one without
+losing messages, because inproc does not reconnect after a re-bind, and a cancelled `recv` loses its message. The
+runtime also decides which actor is served next, and what becomes of a refused frame.
 """
 
 from __future__ import annotations
@@ -38,14 +40,14 @@ class _Lane:
         self._out = self._socket(zmq_ctx)
         self._out.bind(endpoint)
         self._in.connect(endpoint)
-        # Below the method of pyzmq, which looks for options that no mailbox has.
+        # This skips pyzmq's Python wrapper of `send`, which spends time on options that a mailbox never uses.
         self.send = super(zmq.Socket, self._in).send
         self.recv = self._out.recv
 
     def _socket(self, zmq_ctx: zmq.SyncContext) -> zmq.SyncSocket:
         socket = zmq_ctx.socket(zmq.PAIR)
         socket.linger = 0
-        # No mark: the count below is exact, while a pipe that has reached its mark takes nothing until half is read.
+        # 0 turns ZeroMQ's limit off, because `Mailbox.put` enforces the bounds.
         socket.set_hwm(0)
         return socket
 
@@ -55,7 +57,7 @@ class _Lane:
 
 
 class Mailbox:
-    """Frames waiting for one actor; it outlives the actor's incarnations.
+    """Frames waiting for one actor; it outlives restarts of the actor.
 
     `limit` and `control_limit` bound the frames in the data and the control lane, `limit_bytes` the bytes in each.
     """
@@ -79,7 +81,8 @@ class Mailbox:
     def put(self, frame: bytes, urgent: bool, owed: bool = False) -> bool:
         """Add a frame to the control lane (`urgent`) or the data lane; never waits.
 
-        False when that lane is full. An `owed` reply is always accepted: admission already bounds their number.
+        Returns False when that lane is full. An `owed` frame is one that the actor depends on and nobody would resend,
+        such as a reply. It is accepted even then, because the limit on requests already bounds the number of replies.
         """
         lane = self._control if urgent else self._data
         depth, size = lane.depth + 1, lane.bytes + len(frame)

@@ -91,7 +91,17 @@ class Demux:
 
 
 class InboundConnection(asyncio.Protocol):
-    """A connection from outside, led to one listener."""
+    """A connection from outside, which the demultiplexer relays to one listener.
+
+    `outer` is the transport to the caller, and `_callee` is the connection to the listener that is being tried or has
+    been chosen. The connection goes through three phases:
+
+    1. It waits for the caller's first bytes, and `_calling` is None.
+    2. It tries the listeners one after the other. `_callee` is None while it connects to the next one.
+    3. Once `is_led` is true, it only copies bytes in both directions.
+
+    `_Callee` reports its events by calling `reached`, `answered` and `left`.
+    """
 
     outer: asyncio.Transport
 
@@ -105,7 +115,7 @@ class InboundConnection(asyncio.Protocol):
         self.is_led = False
         """Whether a listener has answered the caller's HELLO, and so has the right key."""
         self.inner: tuple[str, int] | None = None
-        """The address from which its listener sees it come."""
+        """Our end of the connection to the listener, which the listener takes for the caller's address."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Wait for the caller's first bytes: a port scan costs no listener anything."""
@@ -195,6 +205,7 @@ class InboundConnection(asyncio.Protocol):
             self._call_next()
 
     def _give_up(self) -> None:
+        """Refuse the caller if no listener has answered its HELLO within the time for a handshake."""
         if not self.is_led and not self.outer.is_closing():
             self._refuse()
 
@@ -261,7 +272,10 @@ class Acceptor:
         return bound_address(self._port)
 
     def open(self, loop: asyncio.AbstractEventLoop, stamp: Stamp, heard: Callable[[str], None]) -> None:
-        """Start receiving; `heard(address)` is called for every frame of a server."""
+        """Start receiving, after `bind`.
+
+        `stamp` is this server's identity. `heard(address)` is called for every frame of another server.
+        """
         self._loop = loop
         self._stamp = stamp
         self._heard = heard
@@ -316,7 +330,10 @@ class Acceptor:
         return listener.reply(routing_id, outgoing)
 
     def is_full(self, routing_id: bytes, key_file: str = "") -> bool:
-        """Whether a client has to read before it gets another large answer."""
+        """Whether a client has to read before it gets another large answer.
+
+        key_file: the name of the client's limited key file, if any, whose connections share one allowance.
+        """
         listener = self._by_suffix.get(routing_id[-1:])
         return listener is not None and listener.is_full(routing_id, key_file)
 

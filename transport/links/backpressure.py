@@ -1,12 +1,13 @@
 """Holds back callers that send faster than a listener reads, also while its event loop stands still.
 
-ZeroMQ's own limit for that aborts the process (sockets.py), so its queues take all that it reads. Backpressure acts one
-step earlier: a socket filter makes the kernel discard a connection's packets. TCP sends them again, so nothing is lost.
+ZeroMQ's own limit on its queues can abort the process (sockets.py), so those queues are unbounded. Backpressure acts
+one step earlier: a socket filter makes the kernel discard a connection's packets. TCP resends them, so nothing is lost.
 
 It has a thread, as the loop may be blocked. While the listener keeps up, that thread only looks at a flag.
 The listener is *behind* if it has not emptied ZeroMQ's queues for two checks. A connection's *lead* is the bytes that
 ZeroMQ has read from it, but that the listener has not taken yet. A client whose lead grows by `ahead_bytes_max` is
-*held* by a filter. If the process grows too much, all clients are held. Other servers never are.
+*held* by a filter. If the process grows too much, all clients are held. Other servers never are. Every client is
+released as soon as the listener has caught up.
 
 Descriptors are reused, so a socket is identified by its inode. `prepare_close` uses a filter for another purpose: it
 keeps a reset from aborting the process while a socket closes.
@@ -50,6 +51,8 @@ def prepare_close(unread: UnreadAnswers, linger_s: float) -> None:
     ZeroMQ stops reading a connection while those frames leave, as it would at a full queue. So a reset could abort the
     process. If the kernel does not let us discard resets, a client is disconnected unless it has taken its answers
     within `linger_s`.
+
+    `unread` has the listener's connections in `readers`, and those with answers that are not delivered in `behind`.
     """
     unfiltered: dict[bytes, Connection] = {}
     for routing_id, reader in unread.readers.items():
@@ -82,7 +85,7 @@ class _ThrottledConnection:
     """A connection while the listener is behind.
 
     taken: the bytes that the listener had taken from it at the last check.
-    lead: how far ZeroMQ's reading was ahead of that when the count began.
+    lead: its lead when it was first checked, or last had no whole frame waiting. Growth is measured from there.
     """
 
     taken: int
@@ -138,6 +141,7 @@ class Backpressure:
                 self._release_all()
 
     def _run(self, loop: asyncio.AbstractEventLoop) -> None:
+        """The thread: wake up after each pause, and check the connections if the listener is behind."""
         while not self._is_open.acquire(timeout=self._pause_s):
             has_read, self._has_read = self._has_read, False
             if self._has_caught_up:
@@ -160,8 +164,14 @@ class Backpressure:
                     check()
 
     def _check(self, grown_bytes: int, *, has_read: bool) -> None:
+        """Hold or release each of the listener's sockets. This runs on the loop if `has_read`, and else on the thread.
+
+        grown_bytes: how much the process has grown since the listener fell behind.
+        has_read: whether the listener has read a batch since the last check.
+        """
         began = time.thread_time()
-        # Frames outlive their connection, and a tiny one takes many times its size: only the process's size shows all.
+        # The leads do not show all the memory in use, because frames outlive their connection, and a tiny frame takes
+        # many times its size.
         is_full = grown_bytes > self._limits.all_unread_request_bytes_max
         if not HAS_FILTERS:
             if is_full and not self._has_warned:
@@ -209,7 +219,8 @@ class Backpressure:
         if is_full:
             self._hold(fd, inode)
         elif has_read and taken == caller.taken:
-            # ZeroMQ serves connections in rotation, so this one has no whole frame waiting.
+            # The listener has read, but nothing from this connection. ZeroMQ serves connections in rotation, so this
+            # one has no whole frame waiting. Holding it would keep a large frame from ever being completed.
             caller.lead = lead
             self._release(inode)
         elif lead - caller.lead > self._limits.ahead_bytes_max:

@@ -36,8 +36,8 @@ class LinkConfig:
 class Cuts:
     """Pretends that the network to some advertised addresses is cut, in one or both directions.
 
-    Frames are thrown away in silence, as by a network; connections and acknowledgements stay. Only a local cluster and
-    tests use it.
+    Frames are discarded silently, as a network would do. The connections stay up, and incoming frames are still
+    acknowledged. Only a local cluster and tests use this.
     """
 
     def __init__(self) -> None:

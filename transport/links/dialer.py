@@ -11,8 +11,14 @@ There are up to two links to each server, one for each *lane*. The urgent lane c
 the bulk lane carries log entries and snapshots. If only the bulk link breaks, the network may be losing large packets.
 
 The key that the `Ring` prefers is the *used* key, and the other key of a rotation is the *spare*. `Drops` counts and
-logs failures by their reason. `Cuts` has the addresses that a test pretends are cut off. transport/links/links.py
-describes the three callbacks.
+logs failures by their reason. `Cuts` has the addresses that a test pretends are cut off. A link is DIALING until its
+first handshake has succeeded, and then UP or DOWN.
+
+The dialer reports to its owner through three callbacks:
+
+- `on_dead(address, reason)`: there is evidence that the process at this address is gone.
+- `on_no_link(address, reason)`: no link comes up for another reason, so the process may well be alive.
+- `on_broken(address)`: the bulk link has broken while the urgent link holds.
 """
 
 from __future__ import annotations
@@ -47,8 +53,8 @@ _MONITORED: Final = int(zmq.EVENT_CONNECTED | zmq.EVENT_HANDSHAKE_SUCCEEDED | zm
 class HandshakeMonitor:
     """Calls `on_failed` once, at the first handshake of a dialling socket that fails. Close it before the socket.
 
-    ZeroMQ would try again with the same key, for ever and in silence; its monitor tells. A monitor is two more sockets,
-    so links have one only while there is another key to try.
+    ZeroMQ would silently try the same key again, and only its monitor reports the failure. A monitor costs two more
+    sockets, so a link has one only while there is another key to try, or while `_sees_refusal` examines it.
     """
 
     def __init__(self, socket: zmq.SyncSocket, loop: asyncio.AbstractEventLoop, on_failed: Callable[[], None]) -> None:
@@ -58,7 +64,7 @@ class HandshakeMonitor:
         self._has_succeeded = False
         self._monitor = socket.get_monitor_socket(_MONITORED)
         loop.add_reader(self._monitor.fileno(), self._look)
-        loop.call_soon(self._look)  # attaching may have consumed the first edge of the fd
+        loop.call_soon(self._look)  # The descriptor signals only changes, and the first one may be past already.
 
     def close(self) -> None:
         """Stop monitoring."""
@@ -79,7 +85,7 @@ class HandshakeMonitor:
 _log = logger("quorate.links")
 
 _PROBE_DELAYS_S = (0.0, 0.05, 0.2)
-"""A dying process may lose a connection before its port: a connect that succeeds is tried again."""
+"""The pauses before the connects of a probe. It takes several, as a dying process may close its port last."""
 _PROBE_TIMEOUT_S = 1.0
 _SWEEPS_PER_IDLE = 4
 _EVICTABLE_AFTER_S = 1.0
@@ -127,8 +133,8 @@ class Dialer:
         self._ctx = ctx
         self._ring = config.ring
         self._on_spare: set[str] = set()  # addresses where the used key was turned away
-        self._refusals: Counter[str] = Counter()  # by address, since a link to it was up
-        self._resting: dict[str, asyncio.TimerHandle] = {}  # addresses where both keys were turned away
+        self._refusals: Counter[str] = Counter()  # by address: failed handshakes since a link was last up
+        self._resting: dict[str, asyncio.TimerHandle] = {}  # the next attempts where both keys were turned away
         self._limits = config.limits
         self._drops = drops
         self._cuts = cuts
@@ -142,6 +148,7 @@ class Dialer:
         self._down: dict[str, int] = {}  # address -> dials since it went down
         self._why: dict[str, str] = {}  # by address: why there is no link
         self._probes: dict[str, asyncio.Task[None]] = {}
+        # These two keep the counts of closed links for `totals`.
         self._frames_closed = 0
         self._bytes_closed: Counter[str] = Counter()
         self._heard: dict[str, tuple[float, float]] = {}  # address without a link -> first and last time it was heard
@@ -196,14 +203,14 @@ class Dialer:
             self._redial(address)
 
     def keep(self, addresses: Iterable[str]) -> None:
-        """Have links for large frames to these addresses from now on, whether they are used or not."""
+        """Keep idle bulk links open to just these addresses, because a new leader would need them at once."""
         self._kept = frozenset(addresses)
         for address in self._kept:
             if (address, False) not in self._links:
                 self._dial(address, urgent=False)
 
     def look_elsewhere(self, address: str) -> None:
-        """If `address` is a name, connect to another one of its addresses."""
+        """If `address` is a host name, try another of its IP addresses, because this one leads to the wrong server."""
         if parse_address(address).is_name:
             for lane in ((address, True), (address, False)):
                 link = self._links.get(lane)
@@ -221,7 +228,7 @@ class Dialer:
         return [{**link.stats(), "error": self.why_down(link.address)} for link in self._links.values()]
 
     def totals(self) -> tuple[int, Counter[str]]:
-        """Frames, and bytes by the actor they were for, sent since the start, on links closed by now too."""
+        """How many frames were sent since the start, and how many bytes to each actor. Closed links count too."""
         links = self._links.values()
         return (
             self._frames_closed + sum(link.frames for link in links),
@@ -229,6 +236,7 @@ class Dialer:
         )
 
     def _dial(self, address: str, urgent: bool) -> PeerLink | None:
+        """Make a link and begin to connect it. Returns None if no link may be made."""
         route = self._route_to(address, urgent)
         if route is None:
             return None
@@ -255,7 +263,7 @@ class Dialer:
         return link
 
     def _route_to(self, address: str, urgent: bool) -> AddressChooser | None:
-        """A socket for this address, or None if no link may be made; the reason is counted."""
+        """A new socket in the object that connects it, or None if no link may be made."""
         if not self._is_open:
             return None
         if address == self._stamp.address:
@@ -296,6 +304,7 @@ class Dialer:
             self._resting[address] = self._loop.call_later(wait_s, self._change_key, address)
 
     def _change_key(self, address: str) -> None:
+        """Switch between the used and the spare key for an address, unless a link has come up meanwhile."""
         self._resting.pop(address, None)
         if not self._is_up(address):
             self._on_spare ^= {address}
@@ -336,7 +345,7 @@ class Dialer:
         dials = self._down[address]
         wait_s = self._pause_s(dials, self._limits.reconnect_max_ms)
         if dials or self._is_up(address):
-            # The attempt under way began while the peer was there: let its handshake end.
+            # The peer was already there when the present attempt began, so give its handshake time to finish.
             wait_s = max(wait_s, HANDSHAKE_HOLDS * self._limits.hold_s)
         for lane in ((address, True), (address, False)):
             link = self._links.get(lane)
@@ -382,7 +391,7 @@ class Dialer:
             self._on_broken(urgent.address)
 
     def _compare_lanes(self, urgent: PeerLink, session: int) -> None:
-        """The link for entries has broken. If that for heartbeats holds, packets are lost by their size."""
+        """Warn of lost large packets if the urgent link has held since the bulk link broke."""
         if urgent.state is LinkState.UP and urgent.session == session:
             self._drops.count("large packets lost", f"{urgent.address}: {_LARGE_LOST}")
 
@@ -398,6 +407,7 @@ class Dialer:
 
     async def _probe(self, address: str) -> None:
         """Find out by plain TCP why no link to an address is up, and report it.
+
         - A refused connect means that the process is gone. This is the only case that `on_dead` hears of.
         - Without any answer, the host or the network is down, or traffic gets through in only one direction.
         - If the connect succeeds, the peer has just come back, or turns the handshake away, or says nothing.
@@ -418,7 +428,7 @@ class Dialer:
         if self._is_up(address):
             return
         if isinstance(answer, Reached) and self._down.get(address) == 0:
-            self._redial(address)  # back already: once, it need not wait for ZeroMQ's next attempt
+            self._redial(address)  # The peer is back already, so do not wait for ZeroMQ's next attempt.
             return
         if not isinstance(answer, Reached):
             if self._is_one_way(address):
@@ -442,14 +452,16 @@ class Dialer:
     async def _sees_refusal(self, address: str, timeout_s: float) -> bool:
         """Whether the other end hangs up during a handshake, and does not merely keep quiet."""
         lane = next((lane for lane in ((address, True), (address, False)) if lane in self._links), None)
+        # During a rotation, the link has a monitor already, whose findings are in `_refusals`.
         if lane is None or lane in self._monitors:
             return self._refusals[address] > 0
         refused = asyncio.Event()
         monitor = HandshakeMonitor(self._links[lane].route.socket, self._loop, refused.set)
         self._monitors[lane] = monitor
+        # First watch the attempt under way. ZeroMQ may have given up before the monitor began, so then make a new one.
         for is_new in (False, True):
             if is_new and self._monitors.get(lane) is monitor:
-                self._links[lane].route.renew()  # ZeroMQ has given up, perhaps, before anybody watched
+                self._links[lane].route.renew()
             with suppress(TimeoutError):
                 async with asyncio.timeout(timeout_s):
                     await refused.wait()

@@ -48,7 +48,7 @@ _LINGER_BYTES_MAX = 256 * 1024
 """With more bytes under way, a closing link discards them at once (see `close`)."""
 HANDSHAKE_HOLDS = 3
 """A handshake with a server far away may take this many times as long as frames are held."""
-_sessions = count(1)  # of the process: links made anew after a restart of their owner start new sessions too
+_sessions = count(1)  # One counter for the process, so that no number is reused after a restart of the links' actor.
 
 
 class LinkState(StrEnum):
@@ -92,7 +92,7 @@ class PeerLink:
         self.bytes_to: dict[str, int] = defaultdict(int)
         """Bytes of frames by the actor they were for."""
         self._socket = socket = route.socket
-        # Below the method of pyzmq, which looks for options that no link has.
+        # This skips pyzmq's Python wrapper of `send`, which spends time on options that a link never uses.
         self._socket_send = super(zmq.Socket, socket).send
         # For `zmq_poll`: `socket.get(zmq.EVENTS)` takes longer, since pyzmq looks its option up in an enum.
         self._watched = [(socket, _POLLIN | _POLLOUT)]
@@ -119,10 +119,10 @@ class PeerLink:
     def _new_session(self) -> None:
         self.session = next(_sessions)
         self._sequence = 0
-        self._told_cluster: str | None = None  # the cluster this server was of when it last said who it is
+        self._told_cluster: str | None = None  # the cluster id last sent; None makes the next frame say who we are
         self._under_way: list[int] = []  # the sizes of the latest frames, which are not acknowledged yet
         self._under_way_bytes = 0
-        self._shut_since: float | None = None  # since when the window refuses
+        self._shut_since: float | None = None  # when the full window first refused a frame
 
     def open(self, on_change: Callable[[PeerLink], None]) -> None:
         """Connect, and watch the socket; `on_change(link)` is called whenever `state` has become up or down."""
@@ -176,8 +176,9 @@ class PeerLink:
         self._under_way_bytes += size
         self.frames += 1
         self.bytes_to[outgoing.to] += size
-        # Sending may have consumed the only sign of an acknowledgement, or of the question who this server is. To look
-        # each time would cost a third of what sending does. A lost connection is no matter here: sending fails then.
+        # ZeroMQ signals an arrival only once, and a send may consume that signal. So we have to look for an ACK_KIND
+        # or WHO_KIND frame ourselves. Looking each time would add a third to the cost of a send, so we look only if an
+        # acknowledgement is due or the last look is old. A lost connection needs no look, since the next send fails.
         if (
             len(under_way) >= limits.ack_frames
             or self._under_way_bytes >= limits.ack_bytes
@@ -187,7 +188,7 @@ class PeerLink:
             if zmq_poll(self._watched, 0) != self._calm:
                 self._check_soon()
         elif not self._is_look_due:
-            # This may be the last frame for long.
+            # No further send may come for a long time, so a timer has to look.
             self._is_look_due = True
             self._loop.call_later(_LOOK_PERIOD_S, self._look)
         return True
@@ -203,6 +204,7 @@ class PeerLink:
             self._set_state(LinkState.DOWN)
 
     def _hold(self, outgoing: OutgoingMessage, now: float) -> bool:
+        """Keep a message until the first handshake has succeeded. Returns False if it is dropped instead."""
         if self.state is not LinkState.DIALING:
             self._drops.quietly("link down")
             return False
@@ -231,7 +233,7 @@ class PeerLink:
         self._held_bytes = 0
 
     def give_up(self) -> None:
-        """Stop holding frames for a link that did not come up; it still may, and then serves."""
+        """Stop holding frames if the link is still dialing. It goes on connecting, and may come up later."""
         if self.state is LinkState.DIALING:
             self._set_state(LinkState.DOWN)
 

@@ -1,8 +1,9 @@
 """All network traffic of one server, with other servers and with clients, on its one address.
 
-Data flows from DEALER to ROUTER only: a server sends on links of its own (dialer.py) and receives at one
-acceptor (acceptor.py, listener.py). Two lanes to a server keep gossip, votes and heartbeats ahead of entries and
-snapshots. Everything runs on the event loop given to `open`, and nothing here ever waits.
+Messages between servers flow in one direction on each connection. A server sends on its own outgoing *links*
+(dialer.py), and receives at its port (acceptor.py, listener.py), where it also answers clients. It has two links to
+each peer, so that gossip, votes and heartbeats do not wait behind entries and snapshots. `Links` joins the two halves.
+Everything runs on the event loop given to `open`, and sending never waits.
 """
 
 from __future__ import annotations
@@ -28,10 +29,10 @@ __all__ = ["LinkConfig", "Links", "check_free"]
 class Links:
     """A server's place on the network.
 
-    cluster_id(): is called whenever a frame is made or judged.
+    cluster_id(): returns the cluster's id, or "" if there is none yet. It is called for each frame.
     on_frames(arrived): gets the frames that were let in, as many as were read in one go.
     on_dead(address, reason): reports evidence that the process behind an address is gone.
-    on_no_link(address, reason): reports why no link comes up, which is no such evidence.
+    on_no_link(address, reason): reports why no link comes up, although the process may be alive.
     on_broken(address): reports that the connection for entries has ended, while the connection for heartbeats holds.
     clock(): monotonic seconds.
     """
@@ -63,9 +64,12 @@ class Links:
             on_broken=on_broken,
             clock=clock,
         )
+        # The dialer's methods send to a server, keep idle links open, and try another IP address of a host name.
         self.send = self._dialer.send
         self.keep = self._dialer.keep
         self.look_elsewhere = self._dialer.look_elsewhere
+        # The acceptor's methods take a client's routing id. They answer it, say whether it has too many answers unread,
+        # name its host, and give it a ticket for this server's Unix socket.
         self.reply = self._acceptor.reply
         self.is_full = self._acceptor.is_full
         self.client_host = self._acceptor.client_host
@@ -119,7 +123,7 @@ class Links:
         self._cuts.heal()
 
     def why_down(self, address: str) -> str:
-        """Why there is no link to `address`, in words, or "" when nothing is known against it."""
+        """Why there is no link to `address`, in words, or "" if no reason is known."""
         return self._dialer.why_down(address)
 
     def stats(self) -> dict[str, Any]:

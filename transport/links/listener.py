@@ -201,7 +201,7 @@ class Listener:
         """Frames get routing ids that end with `suffix`, so that answers find the way back to this socket."""
         self.suffix = suffix
         self.expects_failures = False
-        """Whether failed handshakes are normal: during a rotation of the key, callers are then led to another one."""
+        """Whether failed handshakes are normal: during a rotation of the key, callers may need the other listener."""
         self._limits = limits
         self._drops = drops
         self._cuts = cuts
@@ -212,15 +212,16 @@ class Listener:
         self._own_user: OwnUser | None = None
         self._frame_bytes_max = limits.sent_bytes_max(is_secured=self._secured)
         self._curve_bytes = CURVE_BYTES * self._secured
+        # These two say that a call of `_drain` or of `_check_readers` is scheduled.
         self._drain_due = False
         self._check_due = False
-        self._cannot_accept = False
+        self._cannot_accept = False  # ZeroMQ's latest accept has failed
         self._outside = ""
         # `_outside` is the endpoint of the server's port while this listener accepts there. During a rotation, it
         # accepts on the loopback address `_inside` instead, to which acceptor.py relays the connections.
         self._inside: Address | None = None
         self._socket = make_router(ctx, key, limits)
-        # Below the method of pyzmq, which looks for options that no answer has.
+        # This skips pyzmq's Python wrapper of `send`, which spends time on options that an answer never uses.
         self._socket_send = super(zmq.Socket, self._socket).send
         self._socket_recv = self._socket.recv
         self._readable = [(self._socket, int(zmq.POLLIN))]
@@ -252,6 +253,7 @@ class Listener:
         self._socket.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 1)
 
         def number() -> bytes:
+            # `own_user` must hear of a connection's acceptance before it numbers that connection.
             self._make_room_for_events()
             return own_user.number()
 
@@ -305,7 +307,7 @@ class Listener:
         self._monitor = self._socket.get_monitor_socket(int(_MONITORED))
         loop.add_reader(self._monitor.fileno(), self._on_monitor)
         loop.add_reader(self._socket.fileno(), self._drain)
-        # Binding and connecting may consume the first edge of the fds, as sending does: look once without being told.
+        # ZeroMQ's descriptors signal only changes, and setting the sockets up may have consumed a signal. So look once.
         loop.call_soon(self._on_monitor)
         self._drain_soon()
         self._check_requests()
@@ -373,7 +375,10 @@ class Listener:
         return sent
 
     def is_full(self, routing_id: bytes, key_file: str = "") -> bool:
-        """Whether a client has to read before it gets another large answer."""
+        """Whether a client has to read before it gets another large answer.
+
+        key_file: the name of the client's limited key file, if any, whose connections share one allowance.
+        """
         return self.unread.is_full(routing_id[: -len(self.suffix)], key_file)
 
     def peer(self, routing_id: bytes) -> tuple[str, int]:
@@ -403,12 +408,14 @@ class Listener:
             self._loop.call_later(STALL_CHECK_S, self._check_readers)
 
     def _check_readers(self) -> None:
+        """Drop the clients that have stopped reading their answers, and check again while any client is behind."""
         self._check_due = False
         if not self._socket.closed:
             self.unread.drop_stalled(self._loop.time())
             self._check_readers_soon()
 
     def _check_requests(self) -> None:
+        """Drop the clients with too many requests in ZeroMQ's queues. This repeats until the listener is closed."""
         began = time.thread_time()
         self._drain_soon()  # tells `Backpressure` that an idle listener is not behind
         # The checks have to outlive a shortage of memory.
@@ -424,7 +431,10 @@ class Listener:
             self._loop.call_soon(self._drain)
 
     def _drain(self) -> None:
-        """Read until there is nothing (only then the fd reports the next arrival) or the batch is full."""
+        """Read a batch, and hand it to `on_frames`.
+
+        ZeroMQ signals the next arrival only once its queues are empty, so after a full batch this schedules itself.
+        """
         self._drain_due = False
         if self._socket.closed:
             return
@@ -446,7 +456,8 @@ class Listener:
         try:
             for _ in range(self._limits.batch_frames):
                 routing_id = recv(_NOBLOCK)
-                part = recv(_NOBLOCK, copy=False)  # knows what follows, which costs a microsecond to ask for
+                # A `zmq.Frame` says whether more parts follow. Asking the socket would cost a microsecond.
+                part = recv(_NOBLOCK, copy=False)
                 if routing_id not in readers:
                     self.unread.add(routing_id, self._connection(int(part.get(_SOURCE_FD))))
                 connection, size = readers[routing_id].connection, len(part)
@@ -457,13 +468,13 @@ class Listener:
                 if part.more:
                     self._skip_parts(connection)
                 elif not connection.is_dropped and (is_for_all or self._is_own(routing_id, connection, part)):
-                    # Asked of every frame: a client that chooses its own routing id could inherit a remembered user.
+                    # The user is not cached by routing id, because a client could choose the id of an earlier caller.
                     user = str(part.get("User-Id")) if self._secured else None
                     if size > LIMITED_BYTES_MAX and user == LIMITED_USER:
                         self._refuse_large(routing_id, connection, part.buffer)
                     else:
                         self._on_arrival(routing_id, connection, part.bytes, user)
-                # Cheaper than a read in vain, which makes an exception.
+                # Polling is cheaper than a read that finds nothing, which raises an exception.
                 if not zmq_poll(self._readable, 0):
                     return True
                 room -= size
@@ -493,7 +504,11 @@ class Listener:
         return False
 
     def _connection(self, fd: int) -> Connection:
-        """The connection of a frame or an event.  If it has ended, any other socket may have its descriptor by now."""
+        """The connection behind the descriptor of a frame or an event.
+
+        If that connection has ended, any other socket may have its descriptor by now. So for a socket that is not on
+        this listener's ports, the result is a placeholder with the inode 0, which counts as closed.
+        """
         port = port_of(fd)
         if self._outside.endswith(f":{port}") or (self._inside and self._inside.port == port):
             return self._requests.connection(fd, self._loop.time())
@@ -507,7 +522,7 @@ class Listener:
         self._drops.count("bad frame", "a message of several parts")
 
     def _refuse_large(self, routing_id: bytes, connection: Connection, frame: memoryview) -> None:
-        """Answer without copying the frame: on its way to the gateway it would hold the loop for 100 ms."""
+        """Refuse a limited client's oversized frame here, as copying it to the gateway would block for 100 ms."""
         why = f"the request has {len(frame)} bytes; the limit of a key file with limited rights is {LIMITED_BYTES_MAX}"
         self._drops.quietly("request too large")
         with suppress(WireError):

@@ -1,10 +1,14 @@
-"""The server's side of the local socket (transport/local_socket.py).
+"""The server's side of the *local socket*, a Unix socket for clients on its host (transport/local_socket.py).
 
-Each `Listener` has one, which opens with its first ticket.  So the tickets and connections of a key end with that key.
-A read goes to Raft's mailbox, and any other request to the gateway's.  It carries the routing id of the
-client that got the ticket, so the actors treat it like that client's requests at the port.  Each local connection has
-its own *ask*, which is the number in the header of its requests.  A reply has that number negated, and so finds its way
-back here.
+A client first asks for a *ticket* at the server's TCP port. The ticket has a secret, and a `holder` that says who the
+client is. The secret is an HMAC of the holder, so the server can check a ticket without storing it. Each `Listener`,
+and so each cluster key, has its own local socket, which opens with its first ticket. So the tickets and connections of
+a key end with that key.
+
+A read goes to Raft's mailbox, and any other request to the gateway's. It carries the *routing id* of the client that
+got the ticket, which names that client's connection to the port. So the actors treat it like that client's requests at
+the port. Each local connection has its own *ask*, which is the number in the header of its requests. A reply has that
+number negated, and so finds its way back here.
 
 If a connection ends, its client uses the port instead.  So closing one is the answer to every limit and every error.
 """
@@ -48,8 +52,8 @@ _READ: Final = encode_payload([0, "read"])[1:]
 class _Connection:
     """One connection. The handshake gives it the two headers under which its requests reach the gateway and Raft.
 
-    `is_asking` says that a request awaits its answer. `unread` is the start of an incomplete request, and `unsent` is
-    the rest of an answer that the kernel has not taken yet.
+    `header` is None until then. `is_asking` says that a request awaits its answer. `unread` is the start of an
+    incomplete request, and `unsent` is the rest of an answer that the kernel has not taken yet.
     """
 
     def __init__(self, socket: UnixSocket, ask: int) -> None:
@@ -92,8 +96,8 @@ class LocalListener:
         """The asks of all connections so far.  No client learns them, so none uses them at the port."""
         self._connections: dict[int, _Connection] = {}
         self._arrived: list[Arrival] = []
-        self._last_ask = 0
-        self.unsent_bytes = 0
+        self._last_ask = 0  # the connection that has sent the latest request
+        self.unsent_bytes = 0  # the whole size of all answers that are partly unsent
         self.requests = 0
 
     def ticket(self, routing_id: bytes, port: int, *, is_limited: bool) -> SocketTicket | None:
@@ -196,6 +200,7 @@ class LocalListener:
             self._take(connection, data[LENGTH.size :])
 
     def _take(self, connection: _Connection, body: bytes) -> None:
+        """Handle a whole frame. The first one is the client's part of the handshake, and the others are requests."""
         if connection.header is None:
             self._shake_hands(connection, body)
         elif connection.cluster_id != self._cluster_id():
@@ -206,7 +211,8 @@ class LocalListener:
             # This recognizes a read by its first bytes, without decoding it.
             header = connection.read_header if body.find(_READ, 1, 2 + len(_READ)) > 0 else connection.header
             self._arrived.append((header, CLIENT, body, connection.routing_id))
-            # A lone caller is served at once.  Several share a turn of the actors, and so an entry and a sync.
+            # A connection that also sent the previous request is probably alone, so it is served at once. Otherwise we
+            # wait for the loop's next pass, so that several requests can share a log entry and a sync of the disk.
             if connection.ask == self._last_ask:
                 self._hand_over()
             elif len(self._arrived) == 1:
@@ -219,6 +225,10 @@ class LocalListener:
             self._on_frames(arrived)
 
     def _shake_hands(self, connection: _Connection, hello: bytes) -> None:
+        """Check that the client knows its ticket's secret, and prove that this server knows it too.
+
+        `hello` is the client's nonce, its proof and the ticket's holder.
+        """
         nonces, rest = connection.nonce + hello[:NONCE_BYTES], hello[NONCE_BYTES:]
         shown, holder = rest[:PROOF_BYTES], rest[PROOF_BYTES:]
         secret = self._secret_of(holder)
@@ -272,7 +282,7 @@ class LocalListener:
     # --- ending ---
 
     def _set_timer(self, connection: _Connection, why: str | None) -> None:
-        """Have a connection dropped soon for this reason, or not at all."""
+        """Have a connection dropped for this reason once the time for a handshake is over. None cancels that."""
         if connection.timer is not None:
             connection.timer.cancel()
         wait_s = self._limits.handshake_ms / 1000

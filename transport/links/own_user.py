@@ -5,6 +5,10 @@ its connection, and the descriptor may then belong to somebody else's. So connec
 handler before it takes any frame of a connection, and the number in our answer comes back with each frame. The
 *verdict* on a connection is made when it is accepted, and is numbered by the same counter. If the verdict for a frame's
 descriptor has a higher number than the frame, it is about a later connection, and the frame is refused.
+
+ZAP is ZeroMQ's protocol for authentication, and its handler is in sockets.py. For example, a connection is accepted on
+descriptor 9 as number 1, and its frames get number 2. It ends, and another one is accepted on descriptor 9 as number 3.
+A frame with number 2 that was still queued is now refused.
 """
 
 from __future__ import annotations
@@ -21,7 +25,7 @@ class OwnUser:
     def __init__(self) -> None:
         self._numbers = count(1)
         self._verdicts: dict[int, tuple[int, str]] = {}
-        """By descriptor: when its latest connection was accepted, and why that is refused."""
+        """By descriptor: the number of the verdict on its latest connection, and why that is refused, or ""."""
 
     def accepted(self, fd: int) -> None:
         """Judge a connection that ZeroMQ has accepted."""

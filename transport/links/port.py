@@ -1,8 +1,8 @@
-"""The TCP port of a server: taken by a listening socket of our own, of which ZeroMQ gets copies.
+"""Opens the TCP port of a server with a listening socket of our own, of which ZeroMQ gets copies.
 
-ZeroMQ can take a port itself, but not pass it on. During a rotation of the key other sockets accept on it
-(acceptor.py), and if it refused connections for a moment, all other servers would take the process for dead. A copy
-keeps the port open in between; connections that arrive meanwhile wait.
+ZeroMQ can open a port itself, but cannot pass it on. During a rotation of the key, other sockets have to accept on the
+port (acceptor.py). If it refused connections for a moment, all other servers would take the process for dead. Our own
+socket keeps the port open during the handover, so connections that arrive meanwhile just wait.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ def take_port(bind: str, backlog: int) -> socket.socket:
 
 
 def check_free(bind: str) -> None:
-    """Raise LinkError if `bind` cannot be taken now: for a start that does other things first."""
+    """Raise LinkError if `bind` cannot be taken now, so that a start can fail before it does its other work."""
     error = why_not_free(_resolve(parse_address(bind)))
     if error is not None:
         raise _explain(bind, error) from error
@@ -74,8 +74,9 @@ def _listen(address: Address, backlog: int) -> socket.socket:
     listening = _socket(address)
     try:
         listening.bind((address.host, address.port))
-        label_socket(listening)
-        notice_silent_callers(listening)  # a rotation's demultiplexer accepts without ZeroMQ
+        label_socket(listening)  # By this label, a forked child finds the sockets that it must let go of.
+        # This sets TCP's keepalive, because ZeroMQ does not set it on the connections that a rotation relays.
+        notice_silent_callers(listening)
         listening.listen(backlog)
     except OSError:
         listening.close()

@@ -1,5 +1,8 @@
 """The ZeroMQ sockets of the links with their options, and the handler that says which CURVE key may connect.
 
+CURVE is ZeroMQ's encryption, and ZAP is the protocol by which libzmq asks our handler whether to let a key in. A server
+listens on a ROUTER socket, and a *link* to another server is a DEALER socket.
+
 Why each option is set (measured with libzmq 4.3.5):
 
 - LINGER: its default hangs the process at its end.
@@ -20,8 +23,9 @@ that ends before its handshake has succeeded.
 
 No socket chooses its own routing id, and HANDOVER stays off: two sockets of one id lose every message of one of them.
 
-ZeroMQ signals an arrival once, and a read or send may take the signal: so a look at the socket follows each read, and
-each send within 50 ms. `zmq.asyncio` would read four times slower, and keep other tasks waiting.
+ZeroMQ signals an arrival only once, and a read or a send may consume that signal. So the users of these sockets poll
+them after each read, and within 50 ms after each send. `zmq.asyncio` would read four times slower, and keep other tasks
+waiting.
 """
 
 from __future__ import annotations
@@ -45,7 +49,7 @@ IO_THREADS = 2
 def make_router(ctx: zmq.SyncContext, key: ClusterKey | None, limits: LinkLimits) -> zmq.SyncSocket:
     """The listening socket, not yet bound. A key must be one that can serve."""
     socket = ctx.socket(zmq.ROUTER)
-    socket.setsockopt(zmq.AFFINITY, 1)
+    socket.setsockopt(zmq.AFFINITY, 1)  # a bit mask, which chooses the first I/O thread
     _set_common(socket, key, limits)
     notice_silence(socket, CALLER_SILENCE_MS)
     socket.setsockopt(zmq.HEARTBEAT_IVL, limits.caller_heartbeat_ms)
@@ -59,8 +63,8 @@ def make_router(ctx: zmq.SyncContext, key: ClusterKey | None, limits: LinkLimits
         socket.setsockopt(zmq.ZAP_DOMAIN, zap_domain(key))
         socket.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 1)
     else:
-        # With a domain, ZeroMQ refuses ZMTP 1. Without, it takes HTTP for that: a request's body could hold a frame,
-        # and any web page can have a browser send one.
+        # With a domain, ZeroMQ refuses version 1 of its protocol. Otherwise it would take HTTP for that version, and
+        # any web page could have a browser send a request whose body holds a frame.
         socket.setsockopt(zmq.ZAP_DOMAIN, b"open")
     return socket
 
@@ -68,11 +72,11 @@ def make_router(ctx: zmq.SyncContext, key: ClusterKey | None, limits: LinkLimits
 def make_dealer(ctx: zmq.SyncContext, key: ClusterKey | None, limits: LinkLimits, *, urgent: bool) -> zmq.SyncSocket:
     """A socket that connects as a server when the key says so, as a client otherwise."""
     socket = ctx.socket(zmq.DEALER)
-    socket.setsockopt(zmq.AFFINITY, 1 << (ctx.get(zmq.IO_THREADS) - 1))
+    socket.setsockopt(zmq.AFFINITY, 1 << (ctx.get(zmq.IO_THREADS) - 1))  # the last I/O thread
     _set_common(socket, key, limits)
     socket.setsockopt(zmq.IMMEDIATE, 1)
-    # Above what the window lets out, even though ZeroMQ learns late what was read: a socket that cannot be written
-    # is then one without a connection, and nothing else.
+    # A link sends at most `window_frames` unacknowledged frames. The high-water mark is well above that, because ZeroMQ
+    # updates its count late. So the mark is never reached, and a socket that cannot be written has no connection.
     socket.setsockopt(zmq.SNDHWM, 4 * limits.window_frames)
     socket.setsockopt(zmq.RECONNECT_IVL, limits.reconnect_ms)
     socket.setsockopt(zmq.RECONNECT_IVL_MAX, limits.reconnect_max_ms)
@@ -126,7 +130,7 @@ class ZapHandler:
 
     def __init__(self, ctx: zmq.SyncContext, drops: Drops, number: Callable[[], bytes] | None = None) -> None:
         self._number = number
-        self._users: dict[tuple[bytes, bytes], bytes] = {}
+        self._users: dict[tuple[bytes, bytes], bytes] = {}  # user ids by domain and the caller's public key
         self._drops = drops
         self._loop: asyncio.AbstractEventLoop | None = None
         self._socket = ctx.socket(zmq.REP)
@@ -157,7 +161,7 @@ class ZapHandler:
             return
         self._loop.remove_reader(self._socket.fileno())
         self._loop = None
-        self._socket.unbind(_ENDPOINT)  # at once: a mere close gives the name back later
+        self._socket.unbind(_ENDPOINT)  # This frees the name at once, whereas `close` would free it later.
         self._socket.close()
 
     def _on_readable(self) -> None:
@@ -181,6 +185,7 @@ class ZapHandler:
         return [_VERSION, request_id, b"200", b"OK", user, b""]
 
     def _user(self, request: list[bytes]) -> bytes | None:
+        """The user id for the connection that libzmq asks about, or None to refuse it."""
         if self._number is not None:
             return self._number()
         if len(request) != _FRAMES:

@@ -39,9 +39,11 @@ class Connection:
     """One of ZeroMQ's connections.
 
     inode: of its socket, as another connection may have its descriptor later; 0 if unknown.
+    measured_at: when `UnreadRequests` has last measured it, or first seen it.
     taken: the bytes from it that have left ZeroMQ's queue.
-    is_server: its own window bounds what it sends (link.py).
-    is_dropped: frames that ZeroMQ still has of it are thrown away.
+    is_server: it comes from another server, which limits its own unacknowledged frames (link.py), and so is exempt from
+        the limits on requests.
+    is_dropped: we have shut it down, so the listener discards its frames that are still queued.
     admitted_as: on a port for the server's own user, the number under which it was let in (own_user.py).
     """
 
@@ -121,10 +123,11 @@ _OTHERS_MEASURED: Final = 4
 class _ReadingConnection:
     """A connection, and the bytes that were sent on it.
 
-    sent: what the kernel will have counted when everything is read.
-    unseen: what was sent since the last measurement.
-    waiting: what was not taken at the last measurement.
+    sent: the kernel's count of acknowledged bytes once everything up to the last measurement has arrived.
+    unseen: the bytes that were sent since the last measurement.
+    waiting: the bytes that the client's host had not acknowledged at the last measurement.
     key_file: the name of its limited key file, once that is known.
+    stall: times how long the client has read nothing.
     """
 
     connection: Connection
@@ -138,8 +141,14 @@ class _ReadingConnection:
 class UnreadAnswers:
     """Counts the bytes that the clients of one listener have not taken yet: they wait in memory.
 
-    Half of the room is for clients that have next to nothing waiting, so that a crowd of slow readers leaves some.
-    All connections of one limited key file get half of it, too.
+    All clients together may have `all_unread_bytes_max` waiting. A client gets no further large answer in these cases:
+
+    - It has less than MEASURE_BYTES waiting, and that budget is used up.
+    - It has more waiting, and that exceeds `unread_bytes_max` or the rest of the budget's first half. So a crowd of
+      slow readers leaves the second half to the others.
+    - The connections of its limited key file together have half of the budget waiting.
+
+    taken(fd): how many bytes the other end has acknowledged, or 0 if the kernel does not say.
     """
 
     def __init__(self, limits: LinkLimits, taken: Callable[[int], int] = lambda fd: bytes_moved(fd)[0]) -> None:
@@ -148,7 +157,8 @@ class UnreadAnswers:
         self._taken = taken
         self.readers: dict[bytes, _ReadingConnection] = {}
         self.behind: dict[bytes, None] = {}
-        """Connections that had not taken everything, the last measured one at the end."""
+        """The routing ids of the readers with bytes waiting, as an ordered set. The last measured one is at the end."""
+        # The sum of `waiting` over all readers, and the same by key file.
         self._bytes = 0
         self._bytes_of: Counter[str] = Counter()
 
@@ -281,7 +291,7 @@ class UnreadRequests:
 
     def note_too_large(self, connection: Connection) -> None:
         """Drop a client in a flood of refused frames: ZeroMQ decrypts each, and other frames wait meanwhile."""
-        if self._rate.take("too large") is None:
+        if self._rate.take("too large") is None:  # None means that the rate is exceeded.
             self._drop(connection, "it has sent a request that is far too large, during a flood of such requests")
 
     def has_grown(self) -> bool:
@@ -310,6 +320,7 @@ class UnreadRequests:
         connection.drop(why, is_logged=self._rate.take("dropped") is not None)
 
     def _measure(self, connection: Connection, now: float) -> int:
+        """The bytes of a connection that wait in ZeroMQ. A connection that has ended is forgotten."""
         if not connection.is_open():
             del self.connections[connection.fd]
             return 0

@@ -1,8 +1,8 @@
 """Tells a caller with the wrong key from an HTTP health check, which is not worth a warning.
 
-Without the event that sockets.py forbids, ZeroMQ reports both alike. But the kernel's byte counts show whether the two
-ends have begun ZeroMQ's greeting (RFC 23). A connection may end before we have looked at it, but a caller with the
-wrong key tries again.
+ZeroMQ has an event for a failed handshake, but subscribing to it can abort the process (sockets.py). Its other events
+report both callers alike. But the kernel's byte counts show whether the two ends have begun ZeroMQ's greeting (RFC 23).
+A connection may end before we have looked at it, but a caller with the wrong key tries again.
 
 A caller that has begun the greeting is logged with its host. The command line gives up after three quick tries, and a
 busy server may miss all of them. So three unexplained failures in a second, with silence around them, are logged too.
@@ -22,7 +22,9 @@ from transport.telemetry.logs import logger
 _SIGNATURE_BYTES: Final = 10
 """Each end sends this many bytes, and goes on only after it has received the other end's signature."""
 _PAUSES_S: Final = (0,) * 20 + (0.001, 0.002, 0.005, 0.02, 0.1)
-"""The pauses while a caller has sent nothing. In a local network, a handshake fails in less than a millisecond."""
+"""The pauses between looks at a caller that has sent nothing. The first are 0, because in a local network a handshake
+fails in less than a millisecond, and the counts end with the connection.
+"""
 _COMMAND_TRIES, _COMMAND_S = 3, 1.0
 """A command tries this often within this time, and then gives up. A busy server may see none of its greetings."""
 _QUIET_BEFORE_S, _QUIET_AFTER_S = 90.0, 2.0
@@ -96,5 +98,6 @@ class WrongKeys:
             self._drops.quietly("handshake failed")
 
     def _log_if_command(self, began: float) -> None:
+        """Warn if the unexplained failures since `began` look like the attempts of one shell command."""
         if self._unexplained == _COMMAND_TRIES and self._unexplained_at - began < _COMMAND_S:
             _log.warning("dropped (handshake failed): connections from an unknown host, probably %s", self._why)

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from transport.instance_stats import SUM_MAX, Count, InstanceRows, InstanceStats, InstanceTable, Seconds
 
 REPORT: Final = "methods.report"
+"""The operation by which a client sends a `MethodReport` to a server."""
 
 METHODS_MAX: Final = 256
 NAME_CHARS_MAX: Final = 100
@@ -37,7 +38,12 @@ _Name = Annotated[str, Meta(max_length=NAME_CHARS_MAX)]
 
 
 class MethodStats(Struct, array_like=True):
-    """The sums for one method. contested: how often its calls met other writers, for each table."""
+    """The sums for one method.
+
+    buckets: the number of calls by duration, for each of BOUNDS_S and then for all longer calls.
+    fetches: the requests that brought rows from a server.
+    contested: how often its calls met other writers, for each table.
+    """
 
     names: tuple[_Name, _Name]
     buckets: Annotated[list[Count], Meta(min_length=_BUCKETS, max_length=_BUCKETS)] = field(
@@ -116,7 +122,10 @@ class MethodTable:
         trouble: tuple[int, int, str] | None = None,
         scope: str = "",
     ) -> None:
-        """Count one call. trouble: its errors, lost commits and contested table. scope: its instance's prefix.
+        """Count one call.
+
+        trouble: its errors, its lost commits, and its contested table or "". None if it had none of these.
+        scope: the prefix of its instance's keys.
 
         There is no lock, because a signal handler may make a call. Instead, no function is called between finding the
         row and changing it, so Python does not switch threads there.
@@ -170,7 +179,9 @@ class MethodTable:
 
     def take_report(self) -> MethodReport:
         """Empty the table, and return all its figures."""
-        instances = self.instances.take()  # First, because a call is counted here last, and needs a method's row.
+        # `count` updates the method first and the instance last, so this takes them in the opposite order. Otherwise a
+        # concurrent call could leave a report with an instance but no method's row to carry it.
+        instances = self.instances.take()
         return MethodReport.of(self.take(), instances)
 
     def add_report(self, report: MethodReport) -> None:

@@ -32,7 +32,13 @@ class OwnAddressError(Exception):
 async def find_own_address(bind: Address, peers: Sequence[Address], patience_s: float = PATIENCE_S) -> Address:
     """The address to advertise for a wildcard `bind`.  Raises OwnAddressError.
 
-    It is the one of this host's that the peers' names give, else the one that leads to the peers, else its only one.
+    The first of these rules that finds any address of this host decides, and it must find exactly one:
+
+    1. The address is among those of `peers`, as when one name lists all servers.
+    2. The kernel would send from the address to reach the peers.
+    3. The address is the primary one of an interface, and neither loopback nor link-local.
+
+    If that fails while a peer's name does not resolve, this tries again for up to `patience_s`.
     """
     loop = asyncio.get_running_loop()
     deadline, has_said = loop.time() + patience_s, False

@@ -2,7 +2,7 @@
 
 A request gets one response. Both travel in ordinary frames (transport/wire.py); the `id` is the client's own and comes
 back unchanged. Payloads are MessagePack, so that a server can hand a request on to the leader without knowing what it
-asks for. operations.py lists the operations.
+asks for. operations.py lists the operations. The *gateway* is the actor of a server that receives the requests.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ LIMITED_REQUEST = "client.limited"
 RESPONSE = "client.response"
 
 LINEARIZABLE = "linearizable"
-"""A read that is no older than the moment it was asked for."""
+"""The first of four consistencies of a read. The answer is no older than the moment it was asked for."""
 STALE = "stale"
 """A read of what one server has, with its age."""
 ATTESTED = "attested"
@@ -69,17 +69,21 @@ class Code(StrEnum):
 
 
 NO_GATEWAY = "no_gateway"
-"""The server has no gateway, or one that is stopping. The request was certainly not carried out: ask another server."""
+"""A further code: the server has no gateway, or one that is stopping. The request was certainly not carried out, so ask
+another server.
+"""
 
 OF_OTHER_CLUSTER: Final = b"\xc2"
-"""The payload that a client gives the refusal by a server of another cluster."""
+"""The payload of "no_leader" if the server belongs to another cluster. The client makes that response itself, from the
+server's refusal. The byte is MessagePack's false, and that of OVER_RATE is its true.
+"""
 
 OVER_RATE: Final = b"\xc3"
 """The payload of "overloaded" if this client is over its rate limit, while the server has room."""
 RENEW_OR_REVOKE: Final = array_prefix("renew", 1), array_prefix("revoke", 1)
 """The prefixes of the commands that renew and revoke a lease.  They are exempt from rate limits.
 
-Their structs are in a higher layer (storage/kv/messages/protocol.py), so a test holds the two together.
+Their structs are in a higher layer (storage/kv/messages/protocol.py), so a test checks that these prefixes match them.
 """
 
 _Name = Annotated[str, msgspec.Meta(max_length=1_024)]
@@ -142,10 +146,11 @@ def decode_payload(payload: bytes) -> Any:
 
 # --- sessions ---------------------------------------------------------------------------------------------------------
 #
-# A session is a client's numbered commands under an id, and lives in the replicated state (Raft thesis, section 6.3).
-# The cluster gives the id, from a count that never goes back: no late copy of an old message can reopen an expired
-# session. The id also has a random number of the client's: after a cluster was founded anew, a client of the old one
-# does not hit a session of somebody else's.
+# A session lets a client resend a command without having it applied twice (Raft thesis, section 6.3). The client gives
+# each command a number, its *sequence*, and the replicated state remembers the results under the session's id.
+# The cluster takes the id from a count that never goes back, so no late copy of an old message can reopen an expired
+# session. The id also has a random number from the client. So after a cluster was founded anew, a client of the old one
+# cannot hit somebody else's session.
 
 SESSION_OPEN: Final = "session.open"
 """Payload: NONCE_BYTES random bytes. Answer: the session's id. Asked twice, it opens two, which does no harm."""
@@ -198,7 +203,7 @@ class SessionCommands(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class Numbers(msgspec.Struct, frozen=True, gc=False):
-    """The sequences of the commands in a payload: first, first + 1 and so on, without ``end``."""
+    """The sequences of the commands in a payload: first, first + 1 and so on, up to but excluding ``end``."""
 
     session: bytes
     first: int
@@ -277,15 +282,16 @@ def age_s(age_ms: int) -> float | None:
 #    what it had committed, all at a moment after the read began. A follower's attestation holds its term, at such a
 #    moment too.
 # 2. Suppose that a majority of those voters is in the leader's term. Then no leader of a later term was elected before
-# the read began: a majority had to vote for it, and one of these servers among them. Its term would have been later
-# from then on, also after a crash. Configurations one change apart have majorities that meet, and there is never more
-# than one change at a time.
+#    the read began. A majority would have had to vote for it, including one of these servers, whose term would have
+#    been later from then on, even after a crash. This also holds while the configuration changes, because there is only
+#    one change at a time, and the majorities of configurations that are one change apart overlap.
 # 3. So whatever was acknowledged before the read began was committed in this term or an earlier one, and a leader that
 #    has committed an entry of its own term has all of it.
 #
-# Without a majority in one term nothing is known, and the read is sent the common way.
+# Without a majority in one term nothing is known, and the client sends an ordinary linearizable read.
 
 LENGTH_BYTES = 2
+"""The size of the length that precedes an encoded attestation."""
 
 
 class Attestation(msgspec.Struct, frozen=True, array_like=True):

@@ -83,9 +83,11 @@ class Header(msgspec.Struct, array_like=True, frozen=True, gc=False):
     sequence: int
     """Position of the frame in its session, from 1; 0 from and to a client."""
     ask: Annotated[int, Meta(ge=1 - 2**63, le=2**63 - 1)]
-    """0 for a tell, n > 0 for ask number n of the sender, -n for the reply to it: both have to fit."""
+    """0 for a tell, n > 0 for ask number n of the sender, -n for the reply to it: the bounds let both fit 64 bits."""
     origin: FrameOrigin | None
-    """None between servers: as an earlier frame of this connection said. None to a client: the server that it asked."""
+    """None from a server to a server means that the connection's last origin still applies. Answers to a client have
+    None too, because the client knows which server it has asked.
+    """
 
 
 class _MessageKind(msgspec.Struct, frozen=True):
@@ -112,10 +114,11 @@ def message(
 ) -> Callable[[type[T]], type[T]]:
     """Register a frozen class, a msgspec Struct as a rule, as the message behind `kind`.
 
-    `urgent` messages take the control lane of a mailbox and the urgent lane between servers. `retry` says whether a
-    message whose handler crashed is handed once more to the next incarnation of the actor. `owed` messages answer a
-    request that was let in, and an actor of the same server waits for them: a full mailbox takes them too.
-    A `lazy` message gives its actor no turn, and so is handled with the next other message.
+    urgent: the message overtakes others, by the control lane of a mailbox and the urgent lane between servers.
+    retry: if its handler crashes, the restarted actor gets the message once more.
+    owed: a full mailbox takes it too, because an actor of the same server depends on it, as on the answer to a request.
+    lazy: it does not wake its actor, and so is handled with the next other message.
+
     Raises ValueError when `kind` is taken.
     """
 

@@ -1,4 +1,4 @@
-"""A clock that goes on while the machine sleeps, which time.monotonic does not.
+"""`boot_time` is a clock that goes on while the machine sleeps, which time.monotonic does not.
 
 Only some times are measured by it:
 
@@ -6,8 +6,8 @@ Only some times are measured by it:
   age of a stale read, and the time in which a server may carry out a request.
 - The timeouts for a dead member, a lost leader or a lost answer do not use it. A process that has slept
   has heard from nobody, and that proves nothing.
-- The log's time, by which leases end, does not use it either. So a server that leads again after a sleep gives their
-  holders time to renew.
+- The time in Raft's log, by which leases end, does not use it either. So a server that leads again after a sleep gives
+  their holders time to renew.
 
 The timers of an event loop stand still in sleep. So the next callback that runs checks what is due by this clock.
 """

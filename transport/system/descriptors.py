@@ -19,14 +19,14 @@ ZMQ_DESCRIPTORS_FACTOR: Final = 1 if hasattr(os, "eventfd") else 2
 
 
 def open_spare() -> int:
-    """A descriptor of no use, which only takes a place."""
+    """Open a descriptor that serves only to occupy a number. Raises OSError if none is free."""
     if hasattr(os, "eventfd"):  # It works where /dev is missing.
         return int(os.eventfd(0))
     return os.open(os.devnull, os.O_RDONLY)
 
 
 def open_descriptors() -> list[int]:
-    """The open descriptors of this process, and the one that listed them, which is closed."""
+    """The open descriptors of this process. The list also has the one that read it, which is closed by now."""
     return [int(number) for number in os.listdir(_LISTED)]
 
 
@@ -39,9 +39,13 @@ def is_socket(descriptor: int) -> bool:
 
 
 def socket_of(descriptor: int) -> SocketType:
-    """An object for a socket, which goes on blocking if it does.  Detach it after use.  Raises OSError."""
+    """Wrap a descriptor in a socket object, without changing whether it blocks.  Raises OSError.
+
+    Call `detach` after use, because the object would otherwise close the descriptor.
+    """
     family = -1  # The system is asked for it, because a wrong family would cut IPv6 addresses short.
-    # It may be any socket of the program. gevent's class, or a default timeout without this flag, would unblock it.
+    # It may be any socket of the program. gevent's class would make it non-blocking, and so would a default timeout.
+    # With this flag, Python assumes that the socket is non-blocking already, and leaves it alone.
     flag = getattr(net, "SOCK_NONBLOCK", 0)
     # Without that flag, as on macOS, a default timeout unblocks the socket, so the last lines undo that.
     if flag or net.getdefaulttimeout() is None or not hasattr(os, "get_blocking"):

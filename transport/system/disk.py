@@ -169,9 +169,10 @@ def _control(descriptor: int, kind: int, at: int, *, is_test: bool = False) -> i
 
 
 def reopen(descriptor: int, path: os.PathLike[str]) -> int:
-    """Another opening of the file that was opened at `path`.  Raises OSError.
+    """Open the file behind `descriptor` again, so that the result has its own locks.  Raises OSError.
 
-    On Linux the file may have been removed since.  /dev/fd of macOS is no help: it gives the same opening again.
+    On Linux this works even if the file has been removed. Elsewhere it must still be at `path`, because /dev/fd of
+    macOS gives the same opening again.
     """
     with suppress(FileNotFoundError):
         return os.open(f"/proc/self/fd/{descriptor}", os.O_RDWR)

@@ -1,5 +1,8 @@
 """Socket filters, by which the kernel discards a TCP connection's packets.  Only Linux has them.
 
+A server uses them to slow down a client, whose TCP resends what was discarded, and to ignore resets while it closes a
+socket (transport/links/backpressure.py).
+
 Recent kernels attach a filter to a TCP socket only for a process with CAP_NET_ADMIN. Any process may demand a minimum
 TTL, though. The highest minimum discards all ordinary packets, because systems send them with a TTL of 64 or 128.
 """
@@ -25,7 +28,11 @@ _TCP_FLAGS_AT, _TCP_RESET = 13, 0x04
 
 
 class SocketFilter:
-    """A program of classic BPF.  It sees a packet from its TCP header on, and says how many bytes to keep."""
+    """A program of classic BPF.  It sees a packet from its TCP header on, and says how many bytes to keep.
+
+    An instruction is an opcode, the instructions to skip if its test is true, those to skip if it is false, and an
+    operand. `option` is the `struct sock_fprog` for `setsockopt`. It points into `_code`, which must stay alive.
+    """
 
     def __init__(self, *instructions: tuple[int, int, int, int]) -> None:
         self._code = ctypes.create_string_buffer(
@@ -44,7 +51,10 @@ DISCARD_RESETS: Final = SocketFilter(
 
 
 def set_filter(socket: net.SocketType, program: SocketFilter | None) -> None:
-    """Give a socket a filter, or take it away.  Raises OSError."""
+    """Give a socket a filter, or take it away with None.  Raises OSError.
+
+    Without the right to attach filters, DISCARD_ALL falls back on the minimum TTL, and any other program fails.
+    """
     if not HAS_FILTERS:
         return
     if program is None:

@@ -36,6 +36,7 @@ def part(loop: Any) -> None:
         # ones would disable a new kqueue in a hook that runs after this one.
         keep_for_ever(selector)
         selector = loop._selector = portable_selector()()
+    # The selector is empty now. Replace the wake-up sockets, and then register again what the child may watch.
     for end, shared in zip(socketpair(), (loop._ssock, loop._csock), strict=True):
         with end:
             end.setblocking(False)
@@ -62,5 +63,6 @@ def drop_tasks(loop: Any) -> None:
     keep_for_ever(others)  # a task that is freed would run its `finally` blocks
     for task in others:
         asyncio._unregister_task(task)
+    # Cancel the parent's pending callbacks and timers too.
     for handle in (*getattr(loop, "_ready", ()), *getattr(loop, "_scheduled", ())):
         handle.cancel()

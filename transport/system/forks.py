@@ -32,7 +32,9 @@ if TYPE_CHECKING:
     from asyncio.trsock import TransportSocket
 
 OWN_KEEPCNT: Final = 113
-"""The label: this TCP_KEEPCNT, which is 9 where nobody sets it. Linux ignores it where TCP_USER_TIMEOUT is set.
+"""The label is this unusual value of the option TCP_KEEPCNT, whose default is 9.
+
+It does not delay the end of a dead connection, because Linux ignores the option where TCP_USER_TIMEOUT is set.
 
 Accepted connections inherit it from the socket that listens; ZeroMQ's get it from `notice_silence`
 (transport/liveness.py).
@@ -48,7 +50,7 @@ class Owner(Protocol):
 
 _owners: weakref.WeakSet[Owner] = weakref.WeakSet()
 _pid = os.getpid()
-"""The process that the owners take themselves to be in."""
+"""The process in which the owners were last told. If the real pid differs, there has been a fork since."""
 _noticing = original("_thread", "RLock")()
 
 
@@ -74,7 +76,10 @@ def is_uwsgi_master() -> bool:
 
 
 def in_uwsgi_workers(action: Callable[[], None]) -> None:
-    """In uWSGI's master: have each worker call this before its first request, unless the program replaces the hook."""
+    """Have each worker of uWSGI call `action` before its first request. Call this in the master.
+
+    It has no effect if the program replaces uWSGI's `post_fork_hook` afterwards.
+    """
     uwsgi: Any = sys.modules["uwsgi"]
     if not isinstance(hook := getattr(uwsgi, "post_fork_hook", None), _PostForkHook):
         uwsgi.post_fork_hook = _PostForkHook([hook] if hook else [])
@@ -82,6 +87,8 @@ def in_uwsgi_workers(action: Callable[[], None]) -> None:
 
 
 class _PostForkHook:
+    """uWSGI has only one hook, so this one runs Quorate's actions and then the hook that it has replaced."""
+
     def __init__(self, actions: list[Callable[[], None]]) -> None:
         self.actions = actions
 

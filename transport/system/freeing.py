@@ -8,11 +8,16 @@ from typing import Final
 from transport.system.memory import trim_heap
 
 OBJECTS_PER_STEP: Final = 1_024
-"""An object that the garbage collector does not know counts as one, such as a block with all its pages."""
+"""How many objects `free_in_steps` drops before it yields to the event loop. An object whose parts the garbage
+collector cannot list counts as one, however large it is.
+"""
 
 
 def free_cycles() -> None:
-    """Free the store of a stopped actor. A store refers to itself, and may be among the collector's frozen objects."""
+    """Run a full garbage collection, to free the key-value store of a stopped actor.
+
+    A store refers to itself, so only the collector can free it. `gc.freeze` may have hidden it from the collector.
+    """
     was_frozen = gc.get_freeze_count() > 0
     gc.unfreeze()
     gc.collect()

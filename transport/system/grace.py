@@ -1,8 +1,9 @@
 """How `quorate run` tells every process of its application when it will be killed.
 
-A variable names a path. When the stop begins, `run` makes a symbolic link there, whose target is the deadline on the
-monotonic clock. A link appears whole, and is readable for a worker of another user. A descriptor would not reach
-processes that are spawned, and a signal would end those without a handler.
+The environment variable VARIABLE names a path. When the stop begins, `run` makes a symbolic link there, whose target is
+the deadline on the monotonic clock. Unlike a file, a link is never seen half written, and a worker of another user can
+read it. An inherited descriptor would not reach processes that are spawned, and a signal would end those without a
+handler.
 """
 
 from __future__ import annotations
@@ -29,7 +30,10 @@ def grace_left_s() -> float | None:
 
 
 class GraceNotice:
-    """The side of `run`. Nothing exists before the stop, so a kill or a cleaner of old files does no harm."""
+    """The link, as `run` manages it. `path` is the value for VARIABLE.
+
+    The link is made only when the stop begins, so an earlier kill leaves nothing, and no cleaner of /tmp can remove it.
+    """
 
     def __init__(self) -> None:
         # A container with a read-only root still has /dev/shm.

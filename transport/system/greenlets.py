@@ -54,7 +54,11 @@ def run_apart(function: Callable[[], T]) -> T:
 
 
 def thread_starter() -> Callable[[Callable[[], object]], object]:
-    """Lets any thread start a function beside the caller: on a daemon thread, or as a greenlet of the caller's hub."""
+    """Return `start(function)`, which any thread can call to run a function in the background.
+
+    The function runs on a daemon thread. Under gevent, it runs as a greenlet of the hub that is current now, and not in
+    a forked child.
+    """
     if not _are_threads_green():
         return lambda function: threading.Thread(target=function, daemon=True).start()
     gevent: Any = import_module("gevent")
@@ -68,7 +72,7 @@ def hub_of_caller() -> Any:
 
 
 def stay_in_process(pid: int) -> None:
-    """In a child of this process, stop the caller for good, unless the caller itself has forked.
+    """Stop the calling greenlet for good if it is now in a forked child of `pid`, unless it has made that fork itself.
 
     An exception would not do: the program's error handler would answer a request on the parent's socket.
     """
@@ -118,7 +122,8 @@ def _are_threads_green() -> bool:
 class _GreenSignal:
     """A signal that a real thread sets and a greenlet waits for.
 
-    gevent's own locks do not do: a program that waits for nothing else is taken for one that waits for ever.
+    With one of gevent's own locks, a hub that has nothing else to wait for would assume a deadlock and raise LoopExit.
+    The async watcher tells the hub that another thread may still wake it.
     """
 
     def __init__(self) -> None:

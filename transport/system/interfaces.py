@@ -24,14 +24,16 @@ def interface_hosts(*, with_ipv6: bool) -> dict[str, str]:
         return _ipv6_hosts() if with_ipv6 else {}
     families = (net.AF_INET, net.AF_INET6) if with_ipv6 else (net.AF_INET,)
     ranked: list[tuple[tuple[bool, ...], str, str]] = []
-    # By interface and mask, so that an address needs one lookup for each mask. Kubernetes may list thousands.
+    # The subnets seen so far, by interface and mask. So an address needs only one lookup for each mask, which matters
+    # because Kubernetes may list thousands of addresses.
     subnets: defaultdict[str, defaultdict[int, set[int]]] = defaultdict(lambda: defaultdict(set))
     for label, found in interfaces.items():
-        name, has_label, _ = label.partition(":")
+        name, has_label, _ = label.partition(":")  # An added address may have a label such as "eth0:1".
         for one in (address for address in found if address.family in families):
             host = one.address.partition("%")[0]  # A link-local address comes with its zone (fe80::1%eth0).
-            # The kernel lists addresses by scope and age. So one in the subnet of an earlier one was added to that,
-            # but avahi's or keepalived's may also come before the host's own.
+            # The kernel lists addresses by scope and age, so an address in the subnet of an earlier one is secondary.
+            # But an address from avahi or keepalived may come before the host's own. So link-local and labelled
+            # addresses are sorted to the end too.
             address, is_secondary = ip_address(host), False
             if one.family == net.AF_INET:
                 is_secondary = any(int(address) & mask in networks for mask, networks in subnets[name].items())

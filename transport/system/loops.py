@@ -30,10 +30,14 @@ def epoll_selector() -> type[Any] | None:
 
 
 def portable_selector() -> type[Any]:
-    """A selector class that keeps nothing in the kernel.  A change of its sockets counts from its next wait on."""
+    """A selector class that keeps nothing in the kernel, so that a fork shares nothing of it.
+
+    Unlike with epoll, a wait that is under way does not notice sockets that are registered meanwhile.
+    """
     if poll := find_original("select", "poll"):
         return type("Selector", (original("selectors", "PollSelector"),), {"_selector_cls": poll})
 
+    # Without poll(), as on Windows, use select(). Windows reports a failed connect in the third list.
     def select(_: object, readers: Any, writers: Any, _failed: object, timeout: float | None) -> Any:
         readable, writable, failed = original("select", "select")(list(readers), list(writers), list(writers), timeout)
         return readable, writable + failed, []
@@ -52,7 +56,7 @@ def renew_epoll(selector: Any) -> bool:
 
 
 def on_signal(number: int, callback: Callable[..., object], *arguments: object) -> None:
-    """Have the running loop call back for a signal, for the rest of a command."""
+    """Have the running loop call back for a signal. The handler is never removed, so this is for shell commands."""
     loop = asyncio.get_running_loop()
 
     def handle(*_: object) -> None:
@@ -85,7 +89,7 @@ def remove_reader(loop: asyncio.AbstractEventLoop, fd: int) -> None:
 
 
 class _ReaderThread:
-    """Waits for the sockets of a loop that cannot, as long as there are any.
+    """Waits for sockets on behalf of a loop that has no `add_reader`, and ends when the last socket is removed.
 
     The thread only waits, and reads nothing.  The callbacks run on the loop, and the thread waits again after them.
     """

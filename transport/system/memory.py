@@ -85,11 +85,11 @@ class MemoryUse(NamedTuple):
     used: int
     limit: int
     is_machine: bool = False
-    """Whether the limit is the machine's memory, which programs share that have nothing to do with this one."""
+    """Whether the limit is the machine's memory, so that `used` includes unrelated programs."""
 
     @property
     def share(self) -> float:
-        """At 1 the kernel throttles, swaps or kills."""
+        """The fraction of the limit that is in use. At 1 the kernel throttles, swaps or kills."""
         return self.used / self.limit
 
 
@@ -106,7 +106,7 @@ class MemoryReading(NamedTuple):
 
 
 class MemoryMeter:
-    """Reads the memory for all parts of one server."""
+    """Reads the memory, and keeps the latest reading, so that the parts of one server can share it."""
 
     def __init__(self) -> None:
         self._latest: MemoryReading | None = None

@@ -1,6 +1,7 @@
 """The limit of open files: a server raises its own, and its children get the one that it was started with.
 
-Programs that use select() fail with descriptors above 1,023, and some close every possible one as they start.
+A child must not inherit the high limit, because programs that use select() fail with descriptors above 1,023, and some
+programs close every possible descriptor as they start.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from transport.errors import QuorateError
 from transport.system.resources import allow_open_files, open_file_limits
 
 FILES_MIN: Final = 256
-"""Open files: a server alone has about 40, and two for each link to another server, one for each client."""
+"""A server alone has about 40 open files, and needs two more for each link to a server and one for each client."""
 FILES_MAX: Final = 65_536
 
 _first_limit: int | None = None
@@ -45,5 +46,5 @@ def with_first_limit(command: Sequence[str]) -> Sequence[str]:
         return command
     if prlimit := which("prlimit"):
         return [prlimit, f"--nofile={_first_limit}:", "--", *command]
-    # The second choice, since a shell drops variables with names such as a.b.
+    # A shell is only the second choice, because it drops environment variables with names such as a.b.
     return ["/bin/sh", "-c", f'ulimit -Sn {_first_limit} && exec "$@"', "sh", *command]

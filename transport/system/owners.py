@@ -1,4 +1,7 @@
-"""Who owns the other end of a loopback connection.  Linux tells that through `sock_diag`; gVisor and others do not."""
+"""Who owns the other end of a loopback connection.  Linux tells that through `sock_diag`; gVisor and others do not.
+
+A server without a key uses this to let in only its own user and root. sock_diag(7) describes the netlink messages.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +41,11 @@ class _Kernel:
         self._lock, self._numbers = threading.Lock(), count(1)
 
     def ask(self, *question: object) -> tuple[int, int, int, int]:
-        """The type of the answer, and the socket's state, user and inode.  Raises OSError."""
+        """Send the fields of an `inet_diag_req_v2`.  Raises OSError.
+
+        Returns the type of the answer, which is _BY_FAMILY unless it is an error, and the socket's state, user and
+        inode.
+        """
         with self._lock:
             asked = next(self._numbers) & _ANY
             os.write(self._descriptor, _REQUEST.pack(_REQUEST.size, _BY_FAMILY, _IS_REQUEST, asked, *question))
@@ -60,6 +67,7 @@ def owner_of(peer: End, own: End) -> int | None:
     family = net.AF_INET6 if ":" in peer[0] else net.AF_INET
     ports = struct.pack("!HH", peer[1], own[1])
     hosts = (net.inet_pton(family, end[0]) for end in (peer, own))
+    # The first _ANY allows all states of TCP, and the last two say that we do not know the socket's cookie.
     question = family, net.IPPROTO_TCP, _ANY, ports, *hosts, _LOOPBACK_INDEX, _ANY, _ANY
     kind, state, user, inode = _kernel_of(os.getpid()).ask(*question)
     # A socket that its process has closed has no inode, and is reported as root's. If the socket is gone altogether,

@@ -4,8 +4,8 @@ The four sections give facts about one process, find the process that holds a po
 of this process, and wait for blocked signals.
 
 Linux's /proc gives facts that no library does, such as a start time that a step of the clock cannot change.  Elsewhere
-psutil answers.  The small processes of `run` and `lock` import this module without site-packages, and every import
-costs them memory, so it begins with few.
+psutil answers.  The helper processes of `quorate run` and `quorate lock` import this module without site-packages.
+Every import costs them memory, so keep the imports at the top few.
 """
 
 from __future__ import annotations
@@ -93,11 +93,12 @@ def facts_of(pid: int) -> ProcessInfo | None:
 
 
 def boot_id() -> str:
-    """What tells this boot from others; "" where start times are dates, and need none."""
+    """The id of this boot of Linux, whose start times count from the boot. Elsewhere they are dates, and this is ""."""
     return _read("/proc/sys/kernel/random/boot_id").decode().strip() if IS_LINUX else ""
 
 
 def _stat(pid: int | str) -> list[str]:
+    """The fields of /proc/PID/stat that follow the command."""
     # The command is in parentheses, and may itself hold parentheses and blanks.
     return _read(f"/proc/{pid}/stat").rpartition(b")")[2].decode().split()
 
@@ -124,7 +125,8 @@ def is_unhandled_in_container(number: int) -> bool:
 def shell_that_drops_sigterm() -> str:
     """The name of the container's process 1, if it is a shell above this process that never gets SIGTERM; else "".
 
-    Only shells are judged: an init that waits in sigwait(), as tini does, shows the same masks meanwhile.
+    The kernel discards a SIGTERM for process 1 unless that process handles or blocks it. Only shells are judged,
+    because an init such as tini seems to do neither while it waits in sigwait().
     """
     with suppress(OSError):
         # The name in `status` would be that of the script.  A login shell has a dash before its name.
@@ -164,7 +166,7 @@ def container_variable(name: str) -> str:
 
 
 def close_from(first: int) -> None:
-    """Close all descriptors from this one on.  Their limit can be a billion in a container."""
+    """Close all descriptors from `first` up to the highest open one, since the limit can be a billion."""
     end = 1024
     with suppress(OSError):
         end = max(map(int, os.listdir(DESCRIPTORS))) + 1
@@ -326,7 +328,7 @@ class Descendants:
             self.find()
 
     def find(self, but: int = 0) -> list[int]:
-        """The descendants, without `but` and those below that."""
+        """The ids of all descendants, except the process `but` and its own descendants."""
         children = _children_by_proc() if IS_LINUX else self._children_by_psutil()
         found = [os.getpid()]
         for process in found:
@@ -362,6 +364,7 @@ class Descendants:
 
 
 def _children_by_proc() -> dict[int, list[int]]:
+    """The ids of all visible processes, by the id of their parent."""
     children: dict[int, list[int]] = {}
     with suppress(OSError):
         # The /proc of another PID namespace has other numbers.
@@ -413,7 +416,7 @@ def keep_blocked_signals(numbers: Collection[int]) -> None:
 def next_signal(numbers: Collection[int], timeout_s: float = inf) -> ReceivedSignal | None:
     """Wait for one of these blocked signals; None if the time is over.
 
-    Process 1 gets a blocked signal too, although it has no default actions.
+    This also works in a container's process 1. The kernel discards its unhandled signals, but not its blocked ones.
     """
     if sys.platform == "linux":
         got = signal.sigwaitinfo(numbers) if timeout_s == inf else signal.sigtimedwait(numbers, timeout_s)

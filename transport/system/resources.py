@@ -11,7 +11,7 @@ from tempfile import mkstemp
 from typing import Any, Final
 
 resource: Any = None
-with suppress(ImportError):  # A statement, so that tools which freeze a program find it.
+with suppress(ImportError):  # Tools that freeze a program find an import statement, but no `import_module`.
     import resource
 
 _OPEN_MAX: Final = 10_240
@@ -53,6 +53,7 @@ def secret_file(content: bytes) -> str:
 
 
 def _remove(path: str, owner: int) -> None:
+    """Remove the file at the exit of the process `owner`, but not at the exit of its forked children."""
     if os.getpid() == owner:
         with suppress(OSError):
             os.unlink(path)

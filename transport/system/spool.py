@@ -1,8 +1,8 @@
 """Writes to stdout and stderr from a thread, so that a stuck reader or disk stops no loop.
 
-O_NONBLOCK cannot do that: files ignore it, and the application that shares the pipe would get it too.  The thread
-writes to the descriptor, since it would hold the lock of Python's stream at a fork and at the exit.  It lives only
-while there is something to write.
+O_NONBLOCK cannot do that, because files ignore it, and the application that shares the pipe would get it too.  The
+thread writes directly to the descriptor.  If it used Python's stream, it might hold that stream's lock during a fork or
+at the exit.  The thread lives only while there is something to write.
 
 `write` adds a text to a backlog, starts the thread if there is none, and waits briefly for it. If the reader falls
 behind, the oldest lines are dropped, and a warning later says how many. The lines of the audit log, which record
@@ -34,11 +34,12 @@ EXIT_S: Final = 1.0
 """How long the end of the process waits for the reader."""
 HANDOFF_S: Final = 0.05
 HANDOFF_EVERY_S: Final = 5.0
-"""All writes of such a period together give the thread HANDOFF_S.
+"""In each period of this length, all writers together wait at most HANDOFF_S for the thread.
 
-So a healthy log has a line before the server acts on it, and a kill loses none.
+So if the reader keeps up, a line is written before the server acts on it, and a kill loses no line.
 """
 _LAST_BYTES: Final = 4096
+"""How much of the ordinary backlog `skip_to_end` keeps."""
 _ATOMIC_BYTES: Final[int] = getattr(select, "PIPE_BUF", 512)
 _POLL_S: Final = 0.005
 
@@ -81,6 +82,7 @@ class OutputSpool:
         # Reentrant, since destructors and signal handlers log too.
         self._lock = original("_thread", "RLock")()
         self._is_writing = False
+        """Whether somebody is emptying the backlogs, and so will also write a text that is added now."""
         self._handoff_s, self._period_ends = 0.0, -inf
         """How long writers may still wait for the thread in this period, and when the period ends."""
         self._pid = os.getpid()
@@ -112,6 +114,7 @@ class OutputSpool:
             self._trim(self._ordinary, _LAST_BYTES)
 
     def _trim(self, backlog: _UnwrittenTexts, size: int) -> None:
+        """Drop the oldest texts until the backlog fits into `size`. The newest text always stays."""
         while backlog.size > size and len(backlog.texts) > 1:
             self._drop(backlog.take())
 
@@ -181,6 +184,8 @@ STDERR: Final = OutputSpool(2)
 
 
 class _SpoolFile(io.RawIOBase):
+    """A spool as a raw file, so that a `TextIOWrapper` around it can replace `sys.stdout` or `sys.stderr`."""
+
     def __init__(self, spool: OutputSpool) -> None:
         self._spool = spool
         self.name = spool.descriptor

@@ -68,8 +68,8 @@ def bytes_moved(fd: int) -> tuple[int, int]:
     """How many bytes the other end of a connection has acknowledged, and how many came from it; zeros if unknown."""
     if not _HAS_TCP_INFO:
         return 0, 0
-    # The descriptor may be closed by now, or another connection's. That does no harm: the end of this one is known
-    # soon.
+    # The descriptor may be closed by now, or belong to another connection. Wrong counts do no harm then, because the
+    # caller soon learns that its connection has ended.
     try:
         connection = net.socket(net.AF_INET, net.SOCK_STREAM, 0, fileno=fd)
     except OSError:
@@ -95,6 +95,7 @@ def bytes_read(fd: int) -> int:
 
 
 def _length_of(fd: int, queue: str) -> int:
+    """The bytes in a socket's send or receive queue, which `queue` chooses by the name of its ioctl; 0 if unknown."""
     if not _HAS_TCP_INFO:
         return 0
     try:

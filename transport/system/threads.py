@@ -1,4 +1,4 @@
-"""Waiting for locks and for the end of a thread."""
+"""Waiting for locks and for the end of a thread, and a hook that runs before Python shuts its thread pools down."""
 
 from __future__ import annotations
 
@@ -53,9 +53,12 @@ def interruptible_lock() -> Any:
     return _PolledLock() if IS_WINDOWS else threading.Lock()  # Eventlet may have replaced it since the import.
 
 
-@cache
+@cache  # So each function is registered only once.
 def before_pools_end(function: Callable[[], None]) -> None:
-    """Call this at the exit while concurrent.futures still works, unless the program's threads outlive main."""
+    """Have `function` called at the exit, while concurrent.futures still works. An `atexit` hook would be too late.
+
+    The function is not called if the program has non-daemon threads of its own that outlive the main thread.
+    """
 
     def is_of_program(thread: threading.Thread) -> bool:
         module = getattr(getattr(thread, "_target", None) or thread, "__module__", None) or ""

@@ -25,9 +25,11 @@ _POLLIN: Final[int] = getattr(select, "POLLIN", 0)
 _POLLOUT: Final[int] = getattr(select, "POLLOUT", 0)
 
 _ABSTRACT: Final = b"\0"
+"""The first byte of an *abstract* name, which exists only in the kernel, and not as a file."""
 _PEER_CREDENTIALS: Final[int] = getattr(_socket, "SO_PEERCRED", 0)
-"""Only Linux has it, as it alone has abstract names."""
+"""Only Linux has this option. It is needed only for abstract names, which no other system has either."""
 _CREDENTIALS: Final = struct.Struct("iII")
+"""`struct ucred`: the pid, uid and gid."""
 
 
 def has_unix_sockets() -> bool:
@@ -61,7 +63,7 @@ class UnixSocket(_socket.socket):
             with suppress(_TimeIsOverError):
                 wait_in_process(wait, self.fileno(), timeout_s, _TimeIsOverError)
                 return True
-            timeout_s = 0  # Another greenlet may have used up the time.
+            timeout_s = 0  # Look once more, because a busy greenlet may have kept us from seeing a ready socket.
         self._poll.register(self, _POLLOUT if to_send else _POLLIN)
         return bool(self._poll.poll(1000 * timeout_s))
 
@@ -70,7 +72,8 @@ class UnixSocket(_socket.socket):
         if "gevent" not in sys.modules or self.fileno() < 0:
             self.close()
             return
-        # A hub may still watch the number, and aborts the process if that is closed or cannot be polled.
+        # gevent's event loop may still watch the descriptor, and aborts the process if that is closed or cannot be
+        # polled. So an unconnected socket takes its place.
         unconnected = _socket.socket(_AF_UNIX)
         os.dup2(unconnected.fileno(), self.fileno(), inheritable=False)
         unconnected.close()

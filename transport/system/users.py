@@ -10,7 +10,7 @@ from transport.system import IS_WINDOWS
 
 
 def own_user() -> str:
-    """The user of this process, where the usual variables of a shell do not name one."""
+    """A name for this process's user, as a fallback for when variables such as USER and LOGNAME are not set."""
     if hasattr(os, "getuid"):
         return f"uid:{os.getuid()}"
     return os.getenv("USERNAME") or "unknown"
@@ -25,5 +25,8 @@ def user_name(uid: int) -> str:
 
 
 def is_open_to_others(mode: int) -> bool:
-    """Whether a file's mode lets everybody at it, or its group write.  On Windows every file has such a mode."""
+    """Whether a file's mode gives any right to all users, or lets its group write.
+
+    This is always False on Windows, where the mode of every file looks like that.
+    """
     return not IS_WINDOWS and bool(mode & (stat.S_IRWXO | stat.S_IWGRP))

@@ -1,7 +1,8 @@
 """The audit: one line of the logger `quorate.audit` for each change that an operator makes or tries.
 
-No log level hides these lines, and they have their own room while the log is stuck.  Only denied attempts are limited
-as other lines are, for each caller by itself: anybody can make thousands.
+No log level hides these lines, and while the output is stuck they have their own backlog, so other lines cannot push
+them out.  Only the lines of denied attempts have a rate limit, because anybody can make thousands of those.  That limit
+applies to each caller separately.
 """
 
 from __future__ import annotations
@@ -23,6 +24,8 @@ AUDIT: Final = "quorate.audit"
 ANONYMOUS: Final = "anonymous"
 VALUE_CHARS_MAX: Final = 200
 
+# The outcomes. A change is *denied* if the caller lacks the right to it, and *refused* if it fails for another reason.
+# The outcome is *unknown* if the change may or may not have been made.
 OK: Final = "ok"
 DENIED: Final = "denied"
 REFUSED: Final = "refused"
@@ -39,7 +42,9 @@ _denials = logger(f"{AUDIT}.denied")
 class AuditedChange(Struct, frozen=True):
     """What an operator asks for.
 
-    who: what the caller has proved.  via: the way in.  details: never a secret, nor a key or value of the store.
+    who: the identity that the caller has proved with its key file or token, or ANONYMOUS.
+    via: the way by which the request came, such as "port", "etcd", "console" or "signal".
+    details: further fields for the line. They must never hold a secret, nor a key or value of the store.
     """
 
     action: str
@@ -65,7 +70,7 @@ class AuditedChange(Struct, frozen=True):
 
     @contextmanager
     def logged(self) -> Iterator[None]:
-        """Write the audit line when the block ends.  An exception in the block records a refusal."""
+        """Write the audit line when the block ends.  An exception records REFUSED, and a cancellation UNKNOWN."""
         outcome = UNKNOWN
         try:
             yield

@@ -37,9 +37,11 @@ PERIOD_S: Final = 30.0
 KINDS_MAX: Final = 1_000
 """The limit on tracked kinds of lines, beyond which all counts reset.  Only other libraries reach it."""
 ERROR_TEXT: Final = "QUORATE_LOG_ERROR_TEXT"
+"""If this environment variable is false, even the texts of the program's own exceptions are left out."""
 _TEXT_CHARS_MAX: Final = 4_000
 
 _OWN: Final = frozenset({"actors", "commands", "quorate", "storage", "transport"})
+# The attributes that `with_log_text` sets on an exception, and `with_error_texts` on a record.
 _LOG_TEXT: Final = "_quorate_log_text"
 _HAS_TEXTS: Final = "_quorate_has_texts"
 _ASYNCIO: Final = "asyncio"
@@ -57,7 +59,7 @@ def logger(name: str, *first: Callable[[logging.LogRecord], bool], burst: int = 
 
 
 def with_log_text(error: E, text: str) -> E:
-    """The error, with a text for logs in place of its own, which quotes stored data."""
+    """Return the error with a text attached that logs show instead of its own. Use it if that quotes stored data."""
     setattr(error, _LOG_TEXT, text)
     return error
 
@@ -95,14 +97,14 @@ def trace_of(error: BaseException, describe: Callable[[BaseException], str] = de
 
 
 class Rate:
-    """Limits how often each kind is reported: `burst` at once, then one in `period_s`."""
+    """A token bucket for each kind of event, which allows `burst` reports at once, and then one in `period_s`."""
 
     def __init__(self, clock: Callable[[], float], burst: int, period_s: float) -> None:
         self._clock = clock
         self._burst = burst
         self._period_s = period_s
         self._kinds: dict[Hashable, tuple[float, float, int]] = {}
-        """By kind: how many may be reported at once, since when, and how many were left out since the last report."""
+        """By kind: the tokens left, when they were counted, and the events left out since the last report."""
 
     def take(self, kind: Hashable) -> int | None:
         """Count an event.  Returns how many were suppressed before it, or None if it is suppressed too."""
@@ -140,6 +142,7 @@ class Rules(logging.Filter):
         super().__init__()
         self._rate = Rate(time.monotonic, burst, PERIOD_S)
         self._summaries: dict[Hashable, TimerHandle] = {}
+        """By kind: the timer that will log how many lines were left out."""
 
     def begin_anew(self) -> None:
         """Forget which kinds were logged."""
@@ -172,7 +175,7 @@ class Rules(logging.Filter):
         try:
             loop = get_running_loop()
         except RuntimeError:
-            return  # another thread: the next line of the kind says it
+            return  # This thread has no event loop, so the next line of the kind will give the count.
         found, level = logging.getLogger(record.name), record.levelno
         text = record.getMessage()
 
@@ -241,6 +244,7 @@ def _spool_if_unhandled(record: logging.LogRecord) -> bool:
     Python would write them to stderr directly, which can block. The *spool* writes from a thread instead.
     """
     found = logging.getLogger(record.name)
+    # If this is not the last filter, the program has added one, which has to see the record too.
     if found.hasHandlers() or found.filters[-1:] != [_spool_if_unhandled]:
         return True
     last_resort(record)
@@ -258,7 +262,11 @@ def _with_text(error: BaseException) -> str:
 
 
 def _frames(error: BaseException) -> str:
-    """The frames of a traceback. Without the source, a message that is a literal of the code stands in for its line."""
+    """The frames of a traceback, as text.
+
+    Normally the source line of the `raise` shows the message. If the source is missing, the message is added instead,
+    but only if it is a literal of the code, because then it cannot contain data.
+    """
     frames, trace = "".join(format_tb(error.__traceback__)), error.__traceback__
     if trace is not None and error.args and type(text := error.args[0]) is str and not extract_tb(trace)[-1].line:
         *_, (frame, _) = walk_tb(trace)

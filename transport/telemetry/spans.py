@@ -40,8 +40,12 @@ def begin_call(operation: str) -> list[Span]:
 
 @contextmanager
 def on_behalf_of(spans: Callable[[], list[Span]]) -> Iterator[None]:
-    """Make some spans the parents of this task's requests.  They are asked for at each request."""
-    # A collected coroutine ends in another context, where a token could not be reset.
+    """Make some spans the parents of this task's requests, as when it works for a batch of calls.
+
+    `spans` is called again for each request, so its result may change.
+    """
+    # The list is emptied instead of resetting the variable. A coroutine that is garbage collected runs its `finally` in
+    # another context, where `reset` would raise.
     _callers.set(callers := [spans])
     try:
         yield
@@ -79,7 +83,7 @@ def end_method(span: Span, attributes: Mapping[str, str | int], error: BaseExcep
 
 
 def begin(name: str, parent: str, attributes: Mapping[str, str]) -> Span:
-    """A server's span.  It begins a trace if `parent` is no traceparent."""
+    """Start a server span below `parent`, a text from `as_parents`. An empty or invalid one begins a new trace."""
     headers = {"traceparent": parent[:STATE_AT]}
     if state := parent[STATE_AT : STATE_AT + _STATE_CHARS_MAX]:
         headers["tracestate"] = state
@@ -104,6 +108,7 @@ def as_parents(*spans: Span) -> Parents:
         headers: dict[str, str] = {}
         _w3c.inject(headers, set_span_in_context(span))
         if state := headers.get("tracestate"):
+            # A tracestate is a list with commas. If it is too long, cut it after the last member that fits.
             whole_members = f"{state},"[: _STATE_CHARS_MAX + 1].rpartition(",")[0]
             found.append(headers["traceparent"].ljust(STATE_AT) + whole_members)
         elif headers:
@@ -112,13 +117,13 @@ def as_parents(*spans: Span) -> Parents:
 
 
 def present() -> Parents:
-    """The program's current span, if any."""
+    """The program's current span as a parent, or () if there is none."""
     return as_parents(get_current_span())
 
 
 @contextmanager
 def within(span: Span) -> Iterator[Span]:
-    """Make a span the parent of what this task asks the gateway, and end it."""
+    """In a server: make a span the parent of this task's requests to the gateway, and end it after the block."""
     token = parents.set(as_parents(span))
     try:
         yield span

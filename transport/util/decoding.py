@@ -68,7 +68,7 @@ def tag_bytes(kind: type[msgspec.Struct]) -> bytes:
 
 
 def array_prefix(tag: object, fields: int) -> bytes:
-    """The bytes with which an array of a tag and so many fields begins."""
+    """The first bytes of any array that consists of this tag and `fields` further items."""
     return msgspec.msgpack.encode([tag, *[None] * fields]).removesuffix(bytes([_NIL]) * fields)
 
 
@@ -79,6 +79,8 @@ def prefix_of(kind: type[msgspec.Struct], *, omitted: int = 0) -> bytes:
 
 # --- counting without decoding ----------------------------------------------------------------------------------------
 
+# The first byte of a value gives its type. Below _SHORT_MAP it is a small integer. From there to _NIL, it is one of the
+# three bases below plus the length. Longer arrays and maps have their length in the next 2 or 4 bytes.
 _SHORT_MAP, _SHORT_ARRAY, _SHORT_TEXT, _NIL = 0x80, 0x90, 0xA0, 0xC0
 _ARRAYS: Final = {0xDC: 2, 0xDD: 4}
 _MAPS: Final = {0xDE: 2, 0xDF: 4}

@@ -28,11 +28,16 @@ def is_thrown_in(error: BaseException) -> bool:
         return False
     while place.tb_next:
         place = place.tb_next
+    # The slice is the opcode of the instruction at which the exception appeared.
     return opmap["RAISE_VARARGS"] not in place.tb_frame.f_code.co_code[place.tb_lasti :][:1]
 
 
 def has_interrupted(*codes: CodeType) -> bool:
-    """Whether the caller is part of a signal's handler that began inside the innermost run of one of these codes."""
+    """Whether the caller runs in a signal's handler that has interrupted one of the functions with these codes.
+
+    This walks up the stack, and returns True if it meets a handler before it meets one of those functions. So a
+    function can tell a call that it has made itself from a call that a handler makes on top of it.
+    """
     frame = inspect.currentframe()
     while frame and frame.f_code not in codes:
         if _is_handler(frame):

@@ -15,7 +15,7 @@ def expand_home(path: str) -> str:
 
 
 def lacks_home(path: str) -> bool:
-    """Whether the path begins with ~ for the home folder, and not for a file or folder named so."""
+    """Whether a leading ~ has yet to be expanded. It stays if the path exists as written, in a folder named ~."""
     return (path == "~" or path.startswith("~/")) and not os.path.lexists(path)
 
 
@@ -25,7 +25,10 @@ def is_quoted(text: str) -> bool:
 
 
 def state_of(path: os.PathLike[str] | None) -> tuple[int, int, int] | None:
-    """A value that changes when the file is written, replaced or made readable, behind links too; None without one."""
+    """A value that changes when the file is written, replaced or made readable. Symbolic links are followed.
+
+    Returns None if there is no path, or if the file is missing or out of reach.
+    """
     try:
         found = None if path is None else os.stat(path)
     except OSError:

@@ -10,7 +10,7 @@ IS_INSTALLED: Final = __name__.startswith("quorate.")
 PROGRAM: Final = "quorate" if IS_INSTALLED else "python cli.py"
 
 MANUAL: Final = "site-packages/quorate/docs" if IS_INSTALLED else "docs"
-"""Not the whole path: a server's messages are read on other hosts too."""
+"""The manual's folder. The path is not absolute, because a server's messages are read on other hosts too."""
 
 
 def complete_variable(name: str) -> str:

@@ -85,7 +85,7 @@ def _escape_bytes(char: str) -> str:
 
 
 def is_utf8(text: str) -> bool:
-    """Whether the text can be sent: a text of bytes that are no UTF-8 cannot."""
+    """Whether the text can be encoded as UTF-8. A command-line argument with invalid bytes cannot."""
     if text.isascii():
         return True
     try:
@@ -106,8 +106,11 @@ def _escape(char: str) -> str:
 
 FILE_BYTES_MAX: Final = 1 << 20
 KEY_PARTS_MAX: Final = 32
-"""The parts of a dotted key in TOML. Python's reader takes memory and time for their square: gigabytes for one line."""
+"""The limit on the parts of a dotted key in TOML, such as a.b.c. The memory and time of Python's reader grow with the
+square of their number, so one line could take gigabytes.
+"""
 
+# _PART matches one quoted or bare part of a key. _TOKEN splits TOML just enough to find the dotted keys.
 _PART: Final = r"""(?:"(?:[^"\\\n]|\\.)*+"|'[^'\n]*+'|[\w-]++)"""
 _TOKEN: Final = (
     # Comments and texts of several lines come first: they may have dots that belong to no key.
@@ -179,7 +182,7 @@ def _advice(text: str, error: str) -> str:
 
 
 def odd_character(text: str) -> str:
-    """What to do about the first character, if it only looks like a plain one.
+    """Advice about the first character if it only looks like a plain one, and otherwise "".
 
     Word processors and chats write such quotes and blanks.
     """

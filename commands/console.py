@@ -39,7 +39,8 @@ def console(remote: Remote, monitor_port: int | None) -> None:
             f"'{PROGRAM} cluster up --monitor'. The console uses that port and the next two"
         )
     try:
-        # The second port: on the first, the server prints a traceback when a connection closes at once.
+        # We check that the console runs by connecting to its web page, which has the second port. On the first port,
+        # which is for terminals, the server would print a traceback when a connection closes at once.
         socket.create_connection((CONSOLE_HOST, port + 1), timeout=2.0).close()
     except OSError as error:
         raise UnreachableError(

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from quorate.lock import Lock
 
 END_WAIT_S: Final = 5.0
-"""After a lost lock the command and all its processes get SIGTERM, and SIGKILL so much later."""
+"""When the lock is lost, the command and all its processes get SIGTERM, and after this many seconds SIGKILL."""
 
 
 class CannotStartError(QuorateError):
@@ -32,7 +32,7 @@ class CannotStartError(QuorateError):
 
 
 async def run_guarded(name: str, held: Lock, command: Sequence[str], ttl_s: float) -> int:
-    """Run the command under its guardian; returns its exit code."""
+    """Run the command under its guardian. Returns its exit code, or 128 + N after signal N, as a shell does."""
     variables = {"QUORATE_LOCK_NAME": name, "QUORATE_LOCK_KEY": held.key, "QUORATE_LOCK_TOKEN": str(held.token)}
     # If the command cannot be started, this pipe brings the reason. An exit code could also be the command's own.
     errno_out, errno_in = os.pipe()
@@ -56,14 +56,15 @@ async def run_guarded(name: str, held: Lock, command: Sequence[str], ttl_s: floa
 def _start_guardian(
     command: Sequence[str], variables: Mapping[str, str], ttl_s: float, errno_fd: int
 ) -> subprocess.Popen[bytes]:
-    # If this process is killed, the lease lasts at least two thirds of its time: it is renewed after each third.
+    # `orphan_s` is how long the command may take to end if this process is killed. The lease is renewed after each
+    # third of its time, so at least two thirds are left then, and the command is gone before the lock is free.
     orphan_s = min(END_WAIT_S, ttl_s / 2)
     settings = (os.getpid(), errno_fd, END_WAIT_S, orphan_s)
     guardian = [sys.executable, *ISOLATED_PYTHON, lock_guardian.__file__, *map(str, settings)]
     # The guardian inherits the blocked signals, so an early Ctrl-C cannot kill it before it is ready.
     before = signal.pthread_sigmask(signal.SIG_BLOCK, lock_guardian.HEARD)
     try:
-        # Not asyncio's subprocess: it warns when Ctrl-C has ended the process before `terminate` is called.
+        # We avoid asyncio's subprocess, because it warns if Ctrl-C has ended the process before `terminate` is called.
         return subprocess.Popen([*guardian, *command], env=os.environ | variables, pass_fds=[errno_fd])
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
@@ -72,12 +73,12 @@ def _start_guardian(
 async def _end(process: subprocess.Popen[bytes]) -> None:
     """Have the guardian end the command, and wait for that."""
     process.terminate()
-    # Ctrl-Z may have stopped it.
+    # Ctrl-Z may have stopped the guardian, which then handles SIGTERM only once it continues.
     process.send_signal(signal.SIGCONT)
     try:
         await asyncio.to_thread(process.wait)
     except asyncio.CancelledError:
-        # A second Ctrl-C.
+        # We were cancelled again, as by a second Ctrl-C, so the command gets no more time.
         process.send_signal(lock_guardian.AT_ONCE)
         await asyncio.to_thread(process.wait)
         raise

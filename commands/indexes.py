@@ -29,7 +29,10 @@ from transport.util.text import counted, escaped
 
 _PAGE_KEYS: Final = 256
 _DROPPED_AT_ONCE: Final = min(16, TXN_OPS_MAX // 2)
-"""Other calls wait while the servers free the entries of these indexes."""
+"""The most indexes that one transaction drops, because other calls wait while the servers free their entries.
+
+Each index takes two of the transaction's operations, for its definition and its UNIQUE_FLAG.
+"""
 
 
 class _Index(NamedTuple):
@@ -113,16 +116,20 @@ def _rules(client: OneServerClient, name: str) -> dict[str, _Index]:
 
 
 def _index_in(item: Found) -> _Index | None:
-    """The index that a definition or a rule stands for."""
+    """The index that a definition or a rule stands for; None for any other key, such as a UNIQUE_FLAG."""
     definition = definition_in(item.value)
     if definition is None:
         return None
-    # The fifth segment of either kind of key is the table's name.
+    # The table is the fifth segment of a definition's key, replicated/CLASS/INSTANCE/~index/TABLE/DIGEST. A rule's key
+    # has it there too, because its INSTANCE is empty.
     return _Index(item.key.split("/")[4], tuple(str(part.name) for part in definition.parts))
 
 
 def _stored_keys(client: OneServerClient, name: str) -> Iterator[tuple[str, _Index | None]]:
-    """The keys in the folders of a class's indexes, each with the index that it defines. Most rows are skipped."""
+    """Yield the keys in the index folders of all instances of a class, each with the index that it defines, or None.
+
+    The instances' rows lie between those folders, so the listing jumps over them after each page.
+    """
     prefix = start = f"{ROOT}{path_segment(name, 'a class')}/"
     while start:
         page = result_of(client.read(list_keys(prefix, start, _PAGE_KEYS)), Page)

@@ -1,7 +1,8 @@
 """The command `install-service`: set a server up as a service of systemd.
 
 It creates the user `quorate`, and fills in the sample units and the sample configuration of deploy/systemd. The units
-are rewritten each time, but an existing configuration or key file is never changed."""
+are rewritten each time, but an existing configuration or key file is never changed.
+"""
 
 from __future__ import annotations
 
@@ -95,6 +96,7 @@ def configuration(config: NodeConfig) -> str:
         "peer": config.peers,
         "bootstrap-expect": config.bootstrap_expect,
         "key": config.key_file and str(KEY),
+        # This setting is in the section [client], and tells commands on this machine where to find the server.
         "address": "" if parse_address(config.advertised).is_wildcard else config.advertised,
     }
 
@@ -106,6 +108,7 @@ def configuration(config: NodeConfig) -> str:
 
 
 def _install(files: dict[Path, str]) -> None:
+    """Create the user, write these files, and write the units so that they run this copy of Quorate."""
     program = [sys.executable, "-m", "quorate"] if IS_INSTALLED else [sys.executable, str(TOP / "cli.py")]
     advice = "install Quorate and its Python where all users can read them, such as /opt/quorate"
     for path in (TOP, sys.executable, os.path.realpath(sys.executable)):
@@ -120,7 +123,7 @@ def _install(files: dict[Path, str]) -> None:
     _share(CONFIG.parent, 0o750, USER)
     for path, text in files.items():
         _write(path, text, 0o640, USER)
-    # systemd reads quotes as JSON writes them.
+    # systemd reads quoted words as JSON writes them, but takes a single % for the start of a specifier.
     command = " ".join(json.dumps(word, ensure_ascii=False).replace("%", "%%") for word in program)
     for unit in (UNIT, BACKUP_UNIT):
         sample = (SAMPLES / unit.name).read_text("utf-8")
@@ -142,6 +145,7 @@ def _share(path: Path, mode: int, group: str) -> None:
 
 
 def _run(advice: str, *command: str, **who: Any) -> None:
+    """Run a program, and raise QuorateError with this advice if it fails. who: the user and groups to run it as."""
     try:
         subprocess.run(command, cwd="/", capture_output=True, text=True, check=True, **who)
     except (OSError, subprocess.CalledProcessError) as error:

@@ -37,7 +37,8 @@ def leave(remote: Remote) -> None:
     died, use 'force-leave'.
     """
     if click.get_current_context().args:
-        # After click's own error, you would leave the name out and remove the healthy server.
+        # click's own error would only complain of an extra argument. You would then leave the name out, and so remove
+        # the healthy server at --address.
         raise click.UsageError(
             "'leave' takes no name, because it removes the running server at --address. To remove a dead server, use "
             "'force-leave NAME'"

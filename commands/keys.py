@@ -3,6 +3,9 @@
 A rotation takes each server through three stages: it accepts the new key too, then uses it, and with --finish accepts
 it alone. `Rotation` (actors/keyring/rotation.py) decides what comes next, which is to list the members' keys, to tell a
 member its next stage, or to wait. `_run_rotation` carries that out, and reports the outcome back to it.
+
+The request `keys.list` gives a row for each member. A row has the fingerprints of the keys that the member accepts in
+`holds`, that of the key with which it connects in `uses`, its `stage`, and an `error` if it has not answered.
 """
 
 from __future__ import annotations
@@ -180,9 +183,9 @@ def _cluster_key(key: ClusterKey, file: Path) -> ClusterKey:
 
 
 def _run_rotation(remote: Remote, held: ClusterKey, new: ClusterKey, rotation: Rotation) -> Sequence[str]:
-    """Carry out the steps of a rotation; returns the names of the members that were off.
+    """Carry out the steps of a rotation, and return the names of the members that were down.
 
-    Each request has its own connection, since a step may cut the old one.
+    held: the key of --key. Each request has its own connection, because a step may cut the previous one.
     """
     # This first request is not tried again: a wrong address or key should be reported at once.
     rotation.seen(time.monotonic(), remote.ask("keys.list"))
@@ -202,7 +205,7 @@ def _run_rotation(remote: Remote, held: ClusterKey, new: ClusterKey, rotation: R
 
 
 def _tell(remote: Remote, held: ClusterKey, new: ClusterKey, rotation: Rotation, step: Tell) -> None:
-    """Tell one member its next stage. `proof` shows that the caller holds the cluster key `held`."""
+    """Tell one member its next stage. The request's `proof` shows that we have the cluster key `held`."""
     text = key_files.to_text(new)
     proof = proof_of(held, step.member, step.stage.value, text)
     try:

@@ -1,8 +1,10 @@
 """The servers of a local cluster: which there are, and starting, signalling and stopping their processes.
 
-A folder keeps the cluster's record, and the data and logs of its servers.  Server N, counted from 0, uses port
-P + 10·N, HTTP the port after it, its console the three ports after that, and etcd's API the next.   So server 0 has the
-base port itself, and commands find it without --address.
+A folder keeps the data and logs of the servers, and the cluster's *record*, which is a file with its settings and the
+ids of its processes. The servers outlive the command that starts them, so later commands find them through the record.
+
+Server N, counted from 0, uses the base port plus 10·N. HTTP has the port after that, the console the next three, and
+etcd's API the one after those. So server 0 has the base port itself, and commands find it without --address.
 """
 
 from __future__ import annotations
@@ -112,7 +114,7 @@ class _ClusterRecord(msgspec.Struct):
 
 
 class LocalCluster:
-    """The cluster that a folder records.  Changes need `locked()`, and `read()` is enough to look."""
+    """The cluster that a folder records. Call `read()` before you look at it, or use `locked()` to change it."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder.resolve()
@@ -231,7 +233,10 @@ class LocalCluster:
             process.wait(STOP_TIMEOUT_S)
 
     def _plan(self, count: int, settings: Settings) -> list[LocalServer]:
-        """The servers of a cluster of `count`.  Nothing is changed yet."""
+        """The existing servers, and enough new ones to make `count`. This changes nothing.
+
+        Raises LocalClusterError if the cluster cannot have that size or these settings.
+        """
         ports = [settings.base_port + PORT_STEP * index for index in range(count)]
         if ports[-1] + 1 + CONSOLE_PORTS + settings.etcd > PORT_MAX:
             raise LocalClusterError(
@@ -296,7 +301,8 @@ class LocalCluster:
 
 
 def _check_ports(server: LocalServer, *, monitor: bool, etcd: bool, is_new: bool) -> None:
-    # An existing cluster keeps its ports.
+    """Raise PortTakenError if a port that the server needs is not free. is_new: the cluster has no servers yet."""
+    # The ports of an existing cluster cannot be changed, so it needs different advice.
     other = "choose other ports with" if is_new else "start a second cluster with --data-dir DIR and"
     ports = [*range(server.port, server.port + 2 + (CONSOLE_PORTS if monitor else 0))]
     for port in [*ports, server.monitor_port + CONSOLE_PORTS] if etcd else ports:
@@ -327,9 +333,9 @@ def last_lines(log: Path, start: int, count: int = 5) -> str:
 
 
 class ProcessIdentity(msgspec.Struct, frozen=True):
-    """A process, known by more than its id, which the kernel gives to another process later.
+    """Identifies a process. Its id is not enough, because the kernel gives that to another process later.
 
-    started: the id of the machine's boot, and the start time.
+    started: the id of the machine's boot and the start time of the process, which tell the two apart.
     """
 
     pid: int
@@ -337,7 +343,7 @@ class ProcessIdentity(msgspec.Struct, frozen=True):
 
     @property
     def state(self) -> str:
-        """running, paused by SIGSTOP, or stopped, as a zombie is."""
+        """One of "running", "paused" and "stopped". SIGSTOP pauses a process, and a zombie counts as stopped."""
         facts = self._facts()
         if facts is None or facts.is_zombie:
             return "stopped"
@@ -355,6 +361,7 @@ class ProcessIdentity(msgspec.Struct, frozen=True):
     def wait(self, timeout_s: float) -> bool:
         """Wait until it has ended; False when it still runs after `timeout_s`."""
         deadline = time.monotonic() + timeout_s
+        # A zombie keeps its ports and files until its other threads have ended too.
         while (facts := self._facts()) and (facts.has_threads or not facts.is_zombie):
             if time.monotonic() >= deadline:
                 return False
@@ -362,6 +369,7 @@ class ProcessIdentity(msgspec.Struct, frozen=True):
         return True
 
     def _facts(self) -> ProcessInfo | None:
+        """What the system knows of this process; None if it is gone, even if another process has its id now."""
         with suppress(PermissionError):  # Another user's process has the id.
             if (facts := facts_of(self.pid)) and _started(facts) == self.started:
                 return facts
@@ -398,7 +406,7 @@ def spawn_server(arguments: Sequence[str], log: Path, environment: Mapping[str, 
         )
     # Popen would warn about a child that nobody has waited for.
     child.returncode = 0
-    # macOS may hide a child that has ended already.
+    # macOS may hide a child that has ended already. The start time "" matches no process, so it counts as stopped.
     return identify(child.pid) or ProcessIdentity(child.pid, "")
 
 

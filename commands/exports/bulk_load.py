@@ -22,13 +22,13 @@ from transport.client.errors import TooLarge
 
 
 class BulkLoad:
-    """The load of one table, in the order of its keys. It ends with the first commit that loses."""
+    """The load of one table, in the order of its keys. Call `can_begin` first, and stop when `add` returns False."""
 
     def __init__(self, store: ImportClient, key_path: KeyPath) -> None:
         self._store, self._key_path = store, key_path
         self._table, self._indexes = range_of(key_path.table), range_of(key_path.index_folder)
         self._rows = 0
-        """How many rows it has loaded. Nobody else has written if the table has exactly so many."""
+        """How many rows have been loaded. If the table has exactly so many, nobody else has added one."""
         self._revision = 0
         """The revision since which the next commit's conditions must have held."""
 
@@ -42,8 +42,9 @@ class BulkLoad:
 
     def add(self, commit: TimedCommit) -> bool:
         """Make the writes of a commit. Returns False, with nothing written, if another writer has come."""
-        # Each condition is a range, and the number of rows that it must have. A commit may scan only so many rows, so
-        # for a large table it counts them, and scans only the empty part that is still ahead.
+        # Each condition is a range with the number of rows that it must have. The servers check a *scan* for any change
+        # since `revision`, but a *count* only for its number. A commit may scan at most ROWS_READ_MAX rows, so beyond
+        # that we count the loaded rows, and scan only the empty part of the table that is still ahead.
         start, end = self._table
         loaded = start, end, self._rows
         ahead = min(commit.writes, key=key_bytes), end, 0

@@ -1,4 +1,7 @@
-"""The requests of an import. They go on at another server when one fails."""
+"""The requests that an import sends to the cluster. If a server fails, they go on at another one.
+
+A row is a key with its value. A *deadline* is the time at which a key expires, in milliseconds since 1970, or 0.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +37,7 @@ POLL_S: Final = 0.05
 
 
 def range_of(folder: str) -> Range:
-    """The keys of a prefix that ends in a slash."""
+    """The range of the keys with a prefix that ends in a slash. It ends at "0", which is the character after "/"."""
     return folder, folder[:-1] + "0"
 
 
@@ -54,7 +57,7 @@ class ImportClient:
         """A time of day, and the monotonic time at which it held. It is this machine's until `ask_time` is called."""
 
     def why_not(self, role: Role, key: str) -> str:
-        """Why the key file does not allow that; "" if it does."""
+        """Why the key file may not act in this role on a key or a prefix; "" if it may."""
         return missing_right(self._grant.role, self._grant.prefixes, role, [key]) if self._grant else ""
 
     def ask_time(self) -> None:
@@ -67,16 +70,16 @@ class ImportClient:
         self._wall_ms = self.deadlines([]).wall_ms
 
     def now_ms(self) -> int:
-        """The time of day."""
+        """The time of day in milliseconds since 1970, by the cluster's clock if `ask_time` has been called."""
         return self._wall_ms + round((boot_time() - self._told_at) * 1000)
 
     def deadlines(self, keys: list[str]) -> DeadlinesResponse:
-        """The deadlines of keys, and the revision."""
+        """The deadlines of keys. The answer also has the store's revision and time, even if you give no keys."""
         found: DeadlinesResponse = etcd_result(self._read(DeadlinesRequest(all_key_bytes(keys))))
         return found
 
     def values(self, keys: list[str]) -> list[bytes | None]:
-        """The value of each key."""
+        """The value of each key, or None for a missing key."""
         values: list[bytes | None] = []
         # An answer has a limited size, so it may cover only the first keys.
         while len(values) < len(keys):
@@ -84,9 +87,13 @@ class ImportClient:
         return values
 
     def pages(self, ranges: list[Range], limit: int) -> list[Rows]:
-        """For each range, its first rows and whether it has more. Raises IndexUnready if an index is not built."""
+        """For each range, up to `limit` of its first rows, and whether it has more.
+
+        A range may also be one of an index. That raises IndexUnready if the index is not built.
+        """
         pages: list[Rows] = []
         while left := ranges[len(pages) : len(pages) + RANGES_MAX]:
+            # `False` asks for ascending order. The answer may have pages for only the first ranges.
             fetched = self._fetch(IndexFetch([], [(*span, False, limit) for span in left], [])).pages
             _, last_has_more = fetched[-1]
             # The size of the answer may have cut the last page short, so we ask for that one again.

@@ -39,7 +39,7 @@ class KeyedJobs:
         """For each queue, the tags that have both a claimed and a waiting job."""
 
     def has_any(self) -> bool:
-        """Whether the file has such a job."""
+        """Whether the file has a keyed job that has not failed."""
         return any(self.among([row.key]) for row in self._file.between("") if TAG_START in row.key)
 
     def among(self, keys: Iterable[str]) -> dict[str, str]:
@@ -64,4 +64,5 @@ class KeyedJobs:
         return tag in self._replaced[queue]
 
     def _tags(self, *prefixes: str) -> Iterator[str]:
+        """The tag of each of the file's rows with these prefixes; "" for a row without one."""
         return (tag_in(row.key) for prefix in prefixes for row in self._file.between(*range_of(prefix)))

@@ -23,6 +23,7 @@ from quorate.replicated.schema.coercions import schema_note, schema_notes
 
 TIME_ZONES: Final = {"AwareDatetime": "aware", "NaiveDatetime": "naive"}
 _OF_THE_CLOCK: Final = ("PastDate", "FutureDate", "PastDatetime", "FutureDatetime")
+"""The types whose check depends on the present time."""
 _OF_PYDANTIC: Final = (*TIME_ZONES, *_OF_THE_CLOCK, "ByteSize", "SecretStr", "SecretBytes")
 """The types of Pydantic that we check, beside those in `pydantic.networks`.
 
@@ -57,7 +58,10 @@ class ModelType(NamedTuple):
 
 @cache
 def model_type(name: str, *, is_lenient: bool = True) -> ModelType | None:
-    """None if the type is unknown, or needs a package that is not installed. is_lenient: allow any config."""
+    """Look a type up by its name. Returns None if it is unknown, or needs a package that is not installed.
+
+    is_lenient: the check also takes a value that passes only with _LOOSEST_CONFIG.
+    """
     try:
         from pydantic import TypeAdapter, networks, types
 
@@ -85,7 +89,10 @@ def model_type(name: str, *, is_lenient: bool = True) -> ModelType | None:
 
 
 def _check_email(full_check: Callable[[Any], None], reserved: tuple[str, ...], tree: Any) -> None:
-    """Ask Pydantic only about an unusual address, because its check takes longer than the rest of a row's export."""
+    """Ask Pydantic only about an unusual address, because its check takes longer than the rest of a row's export.
+
+    reserved: the endings of domains that look ordinary, but that Pydantic may refuse, such as ".invalid".
+    """
     found = isinstance(tree, str) and len(tree) <= _ORDINARY_EMAIL_CHARS_MAX and _ORDINARY_EMAIL(tree)
     if not found or f".{found['domain']}".endswith(reserved):
         full_check(tree)

@@ -1,8 +1,8 @@
-"""Finds the values that no Pydantic model reads, without Pydantic.
+"""Finds the values that every Pydantic model would refuse, and needs no Pydantic for that.
 
-Pydantic converts much, and how much depends on its version and on the model's config. So each check here passes at
-least all that any model takes: "5" may be an `int`, but "19,90" is no `Decimal`. A check that fails raises
-ValueError with the reason.
+Pydantic converts many values, and which ones depends on its version and on the model's config. So a check here fails
+only if no model could take the value. For example, "5" may be an `int`, but "19,90" is never a `Decimal`. A check gets
+the value as a *tree*, which is decoded JSON, and raises ValueError with the reason if it fails.
 
 The two `check_own_…` functions are stricter. They take only what a model itself would write, for the strict reader of
 shape_reader.py. In all functions, `limits` has a field's constraints as texts, such as {"ge": "0"}.
@@ -119,6 +119,7 @@ def _is_uuid(tree: Any) -> bool:
 
 
 def _is_moment(tree: Any, *, is_date: bool = False) -> bool:
+    """Whether a model may read a value as a datetime, or with `is_date` as a date."""
     found = _DATE(tree) if isinstance(tree, str) else None
     if not found:
         return _is_number(tree)  # It may be a Unix time.
@@ -171,6 +172,7 @@ def _check_number(kind: str, number: Decimal, limits: Mapping[str, str]) -> None
 
 
 def _why_not_text(text: str, limits: Mapping[str, str], matches: Matches) -> str:
+    """Which constraint a text breaks; "" if none. A pattern that cannot be checked counts as matched."""
     if len(text) < int(limits.get("min_length", 0)):
         return f"Expected a text of length >= {limits['min_length']}"
     if len(text) > int(limits.get("max_length", len(text))):

@@ -37,12 +37,12 @@ _COUNTS: Final = {None: (1, 1), "?": (0, 1), "*": (0, inf), "+": (1, inf)}
 
 
 def rust_matches(pattern: str, text: str) -> bool | None:
-    """What Pydantic's own engine says; None if that is not installed, or does not take the pattern."""
+    """Whether the text matches in Rust's engine; None if that is not installed, or does not take the pattern."""
     return matches(text) if (matches := _rust_matcher(pattern)) else None
 
 
 def any_engine_matches(pattern: str, text: str) -> bool | None:
-    """What a model says, whichever engine it uses; None if that cannot be told."""
+    """Whether the text matches, whichever engine the model uses; None if we cannot be sure of that."""
     start = _parsed(pattern)
     if start is None:
         compiled = _if_only_for_python(pattern)
@@ -67,7 +67,10 @@ def _rust_matcher(pattern: str) -> Callable[[str], bool] | None:
 
 @cache
 def _if_only_for_python(pattern: str) -> re.Pattern[str] | None:
-    """Rust's engine has no look-around, so a model with such a pattern uses `re` itself."""
+    """Compile a pattern that has a look-around, and return None for any other.
+
+    Rust's engine has no look-around, so a model with such a pattern must use `re` itself.
+    """
     with suppress(re.error):
         # Escapes and character classes are blanked out first, because they may contain these characters too.
         if re.search(r"\(\?<?[=!]", re.sub(r"\\.|\[(?:\\.|[^]\\])*]", "_", pattern)):
@@ -84,7 +87,7 @@ class _Group(NamedTuple):
 
 
 _Rest = tuple[_Group | str, ...]
-"""What is left of a pattern. A str is an anchor, or the pattern of a single character."""
+"""What is left of a pattern. A str is the anchor `^` or `$`, or the pattern of a single character."""
 _ANY_TEXT: Final = _Group((("(?s).",),), 0, inf)
 
 
@@ -119,7 +122,10 @@ def _parsed(pattern: str) -> frozenset[_Rest] | None:
 
 @lru_cache(maxsize=4_096)
 def _expanded(state: frozenset[_Rest], anchors: str) -> frozenset[_Rest]:
-    """All that a state leads to without taking a character. anchors: those that hold at this position."""
+    """Follow a state as far as it goes without taking a character. anchors: those that hold at this position.
+
+    Each rest in the result is empty, or begins with an anchor or with the pattern of a single character.
+    """
     found, waiting = set[_Rest](), [*state]
     while waiting:
         rest = waiting.pop()

@@ -52,6 +52,7 @@ class RowCheck:
     def __init__(self, shapes: Shapes) -> None:
         self._shapes = shapes
         self._fields: dict[tuple[str, str, bool], FieldCheck] = {}
+        """The checks so far, by class, field, and whether the key is that of a plain field rather than a row."""
         self._doubted: set[str] = set()
         """The classes of which `is_unreadable` has let a row pass only because of a doubt."""
 
@@ -113,7 +114,7 @@ class RowCheck:
 class FieldCheck:
     """The check of one field of a class.
 
-    versions: the shapes that have it, latest first. coercions: None if unknown.
+    versions: the shapes that have the field, latest first. coercions: the class's notes, or None if it has stored none.
     """
 
     def __init__(self, versions: list[Shape], field: str, coercions: Set[CoercionNote] | None) -> None:
@@ -137,11 +138,14 @@ class FieldCheck:
         return self._lenient[strictness]
 
     def has_key(self, key: str) -> bool:
-        """Whether some release of the class spells a key so."""
+        """Whether this text is a key as some release of the class would store it."""
         return any(reader.has_key(key) for reader in self._readers(Strictness.CONVERTIBLE))
 
     def stored_key(self, typed: str) -> str:
-        """How the table stores a key such as 7. A text that is a stored key in some release stays as it is."""
+        """The stored spelling of a key that a person has typed, such as 00000000000000000007 for 7.
+
+        The text stays as it is if it is already a stored key in some release, or if the table can have no such key.
+        """
         if self._latest is None or self.has_key(typed):
             return typed
         return self._latest.stored_key(typed) or typed
@@ -149,7 +153,7 @@ class FieldCheck:
     def misfit(self, key: str, value: bytes, strictness: Strictness = Strictness.CONVERTIBLE) -> Misfit | None:
         """Why a row does not fit, or None if it does. key: what follows the table's prefix.
 
-        strictness: a row that this more lenient reading takes is only doubted.
+        strictness: that of the second, lenient reading. If the row passes that one, its misfit has a doubt.
         """
         if self._latest is None:
             return Misfit("The class has no such field", "an earlier or a later release may have it")
@@ -161,7 +165,8 @@ class FieldCheck:
         surely = latest.why_not(key, value)
         if not surely:
             return Misfit(why, "the class may convert it")
-        # The first error has the plainer words, but may be about a part that the class converts.
+        # The strict reader's error has the plainer words. But it may be about a part that the class converts, so we
+        # keep it only if the lenient reader complains about the same part.
         if not path_in(why) or path_in(why) != path_in(surely):
             why = surely
         is_earlier = any(not reader.why_not(key, value) for reader in earlier)
@@ -178,6 +183,7 @@ class FieldCheck:
 
     @cached_property
     def _without_pydantic(self) -> FieldCheck:
+        """This check without the notes that let it ask Pydantic."""
         # Release 0.7.0 knew none of these notes: those about the keys of dicts, the digests, and the engine.
         proofs = {
             note for note in self._coercions if note[1].endswith(KEYS) or note[2].startswith((SCHEMA, RUST_ENGINE))
@@ -185,7 +191,10 @@ class FieldCheck:
         return FieldCheck(self._versions, self._field, self._coercions - proofs)
 
     def with_exact_decimals(self, value: bytes) -> bytes:
-        """The value with "19.90" for a Decimal's 19.90, which Pydantic would read through a float."""
+        """Put quotes around the Decimals that an edit has written as numbers, so that 19.90 becomes "19.90".
+
+        Pydantic would read such a number through a float, and so lose digits.
+        """
         if not (self._has_decimals and _HAS_FRACTION(value)):
             return value
         row = self._versions[0].fields[self._field].of[-1]

@@ -151,7 +151,7 @@ class ShapeReader:
         return ""
 
     def has_key(self, key: str) -> bool:
-        """Whether a key is spelled as the table stores its keys."""
+        """Whether a key is spelled as the table stores its keys. Any key passes if we do not know their type."""
         try:
             if self._keys:
                 self._keys.decode(key)
@@ -244,6 +244,7 @@ class ShapeReader:
         return _checked(check)
 
     def _note_unchecked(self, place: str, what: str) -> None:
+        """Add the field at a place to `unchecked`. what: the type or the constraint that could not be checked."""
         name = ".".join(filter(None, (self._field, place.removesuffix(KEYS))))
         self.unchecked.add(f"{name} ({what})")
 
@@ -387,6 +388,7 @@ def _notes_of_model_types(kind: Type) -> set[str]:
 
 
 def _key_example(kind: Type) -> str:
+    """A stored key of this type, for a message that shows the right spelling."""
     if kind.kind == "tuple":
         return "#".join(map(_key_example, kind.of))
     if members := _members(kind):
@@ -406,6 +408,7 @@ def _checked(check: Callable[[Any], None]) -> Any:
 
 
 def _read_checked(kind: type[_Checked], tree: Any) -> _Checked:
+    """msgspec's `dec_hook` for the types of `_checked`. It has to return an instance, which nobody uses."""
     kind.check(tree)
     return kind()
 

@@ -46,5 +46,6 @@ class SingleRows:
         return [*map(escaped, self._check.warnings())]
 
     def _field_of(self, key: str) -> tuple[FieldCheck | None, str]:
+        """The check for a key's field, or None if there is none, and the part of the key after the table's prefix."""
         key_path = key_path_of(key)
         return (self._check.of(key_path), key_path.row or "") if key_path else (None, "")

@@ -36,6 +36,8 @@ if TYPE_CHECKING:
 
 
 class _SourcePage(NamedTuple):
+    """Some rows at a revision. leased: the keys among them that have a lease."""
+
     revision: int
     rows: list[ExportRow]
     leased: Iterable[str] = ()
@@ -53,11 +55,13 @@ class PrefixSource(SourceCluster):
         instances = [] if is_limited else [instance_of(key_bytes(prefix)) for prefix in self._prefixes]
         markers = [instance + BEING_RESTORED.encode() for instance in instances if instance]
         self._spans: list[Span] = []
+        """The ranges of keys to read, in order and without overlaps."""
         for span in sorted(map(prefix_span, [*map(key_bytes, self._prefixes), *markers])):
             if not self._spans or span[0] >= self._spans[-1][1]:  # Otherwise it is inside the previous prefix.
                 self._spans.append(span)
 
     def _copy(self, client: OneServerClient, file: BinaryIO, progress: ProgressLine) -> BackupWriter:
+        """Write the keys that one server has into `file`, as a backup. `SourceCluster` calls this for each attempt."""
         status = self._discover_servers(client)
         check_server(status)
         # Without keys, this gives just the cluster's revision and time. At revision 0 the store has never had a key.
@@ -84,7 +88,7 @@ class PrefixSource(SourceCluster):
 
 
 def _pages_of_view(client: OneServerClient, spans: list[Span]) -> Iterator[_SourcePage]:
-    """Pages of a backup's view, which jump from span to span. They may have other keys too."""
+    """Yield the pages of a backup's view, and skip from span to span. A page may also have keys outside the spans."""
     view, start = secrets.randbits(63), ""
     while True:
         page = convert(client.call("backup", {"view": view, "start": start}), BackupPage)
@@ -117,7 +121,8 @@ def _pages_of_ranges(client: OneServerClient, spans: list[Span]) -> Iterator[_So
     if isinstance(answer, Failed):
         raise NotFound(answer.message)
     requests = [RangeRequest(*span, revision=revision) for span in spans]
-    firsts = [_ask(client, RangeFrom(request)) for request in requests]  # while the history has the revision
+    # We ask for the first page of every span now, while the server's history still reaches back to the revision.
+    firsts = [_ask(client, RangeFrom(request)) for request in requests]
     for request, first in zip(requests, firsts, strict=True):
         page = first
         yield _with_deadlines(client, page, revision)
@@ -129,15 +134,18 @@ def _pages_of_ranges(client: OneServerClient, spans: list[Span]) -> Iterator[_So
 
 
 def _with_deadlines(client: OneServerClient, page: RangePage, revision: int) -> _SourcePage:
+    """Make rows of a range's page. etcd's API has no deadlines, so those take a request of their own."""
     found = _ask(client, DeadlinesRequest([kv.key for kv in page.kvs], revision))
-    if found.has_overdue:  # a range lacks the delayed items that are about to become ready
+    # A range hides the keys whose deadline has passed, until the store has dealt with them. A delayed job among them is
+    # about to become ready, so the export would lose it.
+    if found.has_overdue:
         raise NotFound("many keys are expiring right now. Run the command again, or raise --timeout")
     rows = [ExportRow(key_text(kv.key), kv.value, at) for kv, at in zip(page.kvs, found.deadlines, strict=True)]
     return _SourcePage(revision, rows, [key_text(kv.key) for kv in page.kvs if kv.lease])
 
 
 def _ask(client: OneServerClient, query: RangeFrom | DeadlinesRequest) -> Any:
-    """The answer. After a refusal, such as of a view that was dropped, the copy begins again."""
+    """Return the answer to a query. A refusal, as for a dropped view, raises NotFound, which restarts the copy."""
     try:
         return etcd_result(client.read(encode(query)))
     except EtcdError as error:

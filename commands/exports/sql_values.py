@@ -43,14 +43,17 @@ _SHORT_INT: Final = re.compile(rb"-?[0-9]{1,15}").fullmatch
 
 
 class TableObservations:
-    """What the values of one table have shown."""
+    """What the converters of one table have noticed in its values."""
 
     def __init__(self) -> None:
         self.pitfalls: set[tuple[Steps, Pitfall]] = set()
         self.durations: dict[str, float] = {}
-        """The seconds of each text. The caller empties it."""
+        """The seconds of each duration that stays text. database.py empties this into the SQL table `_durations`."""
         self.offsets: dict[str | int, str] = {}
-        """The offsets of converted times by their fields, where "" is the whole value. The caller empties it."""
+        """The original offset of each time that was moved to UTC, by its field, where "" is the whole value.
+
+        database.py empties this after each row, and keeps the offsets in that row.
+        """
         self._time_forms: dict[Steps, tuple[str, int]] = {}
         """For each path, the offset and the length of the fraction of the first time that was seen there."""
 
@@ -65,7 +68,7 @@ class TableObservations:
             self.pitfalls.add((steps, "time"))
 
     def duration(self, steps: Steps, text: str) -> None:
-        """Durations never sort as text."""
+        """Note a duration that stays text. It is always a pitfall, because durations do not sort as text."""
         if (seconds := _seconds(text)) is not None:
             self.durations[text] = float(seconds)
             self.pitfalls.add((steps, "duration"))
@@ -74,7 +77,9 @@ class TableObservations:
 class Converter:
     """Converts the values at one path in a table's rows.
 
-    types: those that they can have. depth: 0 for a whole row, 1 for a column, and more for a part of a column's JSON.
+    defaults: the JSON of the fields' defaults, under names such as "users.age".
+    types: the types that a value at this path can have.
+    depth: 0 for a whole row, 1 for a column, and more for a part of a column's JSON.
     """
 
     def __init__(
@@ -92,16 +97,25 @@ class Converter:
         """Whether it has ever added a default, and whether it has ever changed a time. `end_survey` goes by these."""
         self._options = [option for kind in types for option in kind.options()]
         self._text_kinds = {option.kind for option in self._options} - _NEVER_TEXT
-        """What a JSON text here may stand for. We convert it only if that is certain."""
+        """The kinds that a JSON string here may stand for, such as "str" or "Decimal". We convert a string only if they
+        leave no doubt about its meaning.
+        """
         self._is_needed = any(map(_needs_care, self._options))
         """Whether a value here may have to be converted or noted. If not, it is not even parsed."""
         self._objects = [option for option in self._options if option.kind in _HOLDERS and not self._is_array(option)]
         self._arrays = [option for option in self._options if option.kind in _HOLDERS and self._is_array(option)]
         self._plans: dict[Hashable, _Plan] = {}
-        """The plans so far, by the holders that fit a value, or by whether it is an array if there is no choice."""
+        """The plans that have been made so far.
+
+        If several holders are possible, a plan's key lists those that fit the value. Otherwise the key is just whether
+        the value is an array.
+        """
 
     def convert(self, raw: bytes, field: str | int = "") -> bytes:
-        """The JSON as SQL needs it. A value that does not fit its type stays as it is. field: the one that has it."""
+        """Return the JSON as SQL needs it. A value that does not fit its type stays as it is.
+
+        field: the name or position of the value in its holder, under which the offset of a time is noted.
+        """
         first = raw.lstrip()[:1] if self._is_needed else b""
         try:
             if first == b'"':
@@ -144,6 +158,7 @@ class Converter:
         return None
 
     def _convert_time(self, text: str, field: str | int) -> bytes | None:
+        """Return the JSON of a time in UTC, and note its offset. Returns None if the text stays as it is."""
         in_utc, offset = _in_utc(text) or (text, "Z")
         self._notes.time(self._steps, in_utc)
         if offset[1:] not in ("", "00:00"):
@@ -152,7 +167,10 @@ class Converter:
         return json.encode(in_utc) if in_utc != text else None
 
     def _convert_parts(self, parts: dict[str, Raw], holders: list[Type]) -> bool:
-        """Convert them in place; returns whether any has changed."""
+        """Convert the parts of an object or an array in place, and return whether any has changed.
+
+        parts: by name, or for an array by position as text, such as "0". holders: `_objects` or `_arrays`.
+        """
         is_array = holders is self._arrays
         key: Hashable = is_array
         if len(holders) > 1:
@@ -234,6 +252,7 @@ def _number(number: Decimal) -> bytes:
 
 
 def _seconds(duration: str) -> Decimal | None:
+    """The seconds of an ISO duration such as "PT90S"; None if the text is not one."""
     found = _DURATION(duration)
     if not found:
         return None
@@ -242,9 +261,9 @@ def _seconds(duration: str) -> Decimal | None:
 
 
 def _in_utc(text: str) -> tuple[str, str] | None:
-    """A datetime or a time of day in UTC and of one length, and its offset.
+    """Return a datetime or a time of day in UTC with six decimals, so that it sorts as text, and its original offset.
 
-    None if it is naive, or has no such form: its year is out of range, or a time of day passes midnight.
+    Returns None if it is naive, if its year in UTC is out of range, or if a time of day would move to another day.
     """
     found = _WITH_OFFSET(text)
     if not found:
@@ -260,4 +279,7 @@ def _in_utc(text: str) -> tuple[str, str] | None:
 
 
 def _needs_care(kind: Type) -> bool:
+    """Whether a value of this type may hold something to convert or to note. A record counts, since it may lack a
+    field.
+    """
     return kind.kind in _TIMES or kind.kind in ("Decimal", "timedelta", "record") or any(map(_needs_care, kind.of))

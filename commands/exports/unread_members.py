@@ -42,7 +42,10 @@ from transport.util.decoding import UNDECODABLE
 from transport.util.text import counted
 
 _NAMES_MAX: Final = 100
-"""If a file has ids where the names of fields belong, every row brings a new name."""
+"""The most unread members that we keep track of in one field.
+
+If a file has ids where the names of fields belong, every row would otherwise bring a new warning.
+"""
 _decode: Final = msgspec.json.Decoder(float_hook=float).decode
 """The hook accepts a number that is too large for a float, as a Decimal may be."""
 
@@ -62,7 +65,10 @@ class UnreadMembers:
         self._counts = Counter[_Member]()
 
     def note(self, key: str, value: bytes, line: int | None = None) -> str:
-        """Look at a row that is written. Returns what is wrong if a member surely stands in for a field, or else ""."""
+        """Count the unread members of a row that is to be written. line: the row's line in its file, if it has one.
+
+        Returns what is wrong if a member is surely a misspelled field, and otherwise "".
+        """
         found: dict[_Member, tuple[_Node, Container[str]]] = {}
         if self._root.has_records:
             with suppress(*UNDECODABLE):  # The check of the row's types reports this.
@@ -132,9 +138,10 @@ class _Node:
         ]
         """The options that are records and are stored as JSON objects, each with its record."""
         self._inner: dict[type, tuple[dict[str, _Node], _Node]] = {}
+        """The results of `_inner_nodes`, by form."""
 
     def search(self, tree: Any, found: dict[_Member, tuple[_Node, Container[str]]]) -> None:
-        """Add the unread members of a value to `found`, each with the object that has it."""
+        """Add the unread members of a value to `found`, each with its node and with the JSON object that has it."""
         if (form := type(tree)) is dict:
             # In a tagged union, the tag says which records can be meant, so only their fields count.
             for tag, value, variant in self._variants:
@@ -239,4 +246,5 @@ class _Node:
         return self._inner[form]
 
     def _node(self, place: str | None, types: list[_Option]) -> _Node:
+        """Make a node for these types. place: the field that leads to it, or None if it has this node's path."""
         return _Node(self._field, self._coercions, self._path if place is None else (*self._path, place), types)

@@ -13,6 +13,10 @@ the members in serf.db. After a restart, the actor loads serf.db and contacts th
 The actor also does the slow work that the core asks for, and reports each result back to the core. It looks up DNS
 names, has Raft found a cluster, and consults the actor `mark`, which manages the ownership lease at the backup target.
 `SerfWriter`, at the end of this file, does all reading and writing of serf.db.
+
+A member's *incarnation* is a counter that the member raises at each start, and whenever it refutes a suspicion. Records
+with a higher incarnation replace older ones, so a number must never be used twice. *Lamport times* are counters that
+order joins, leaves and user events. The *links* are the actor that carries messages between servers.
 """
 
 from __future__ import annotations
@@ -75,11 +79,11 @@ class IdentityError(QuorateError):
 
 
 class IdentityTakenError(QuorateError):
-    """Another live server has this one's name or id: it was not let in, or it yields."""
+    """Another live server has this server's name or id, so this server was not let in, or has to stop."""
 
 
 class ProcessHooks(Struct, frozen=True):
-    """loop_lag_s: how late the event loop runs. end: end the process, because of this."""
+    """What gossip needs of its process. `loop_lag_s` tells how late the event loop runs, and `end` ends the process."""
 
     loop_lag_s: Callable[[], float]
     end: Callable[[QuorateError], None]
@@ -91,7 +95,11 @@ class GossipTick(Struct, frozen=True):
 
 
 class GossipActor(Actor):
-    """One incarnation of this server's gossip."""
+    """Connects the gossip core to the clock, the disk and the other actors.
+
+    The timer is set again at the end of each turn, which is one batch of messages. Code that calls the core from a task
+    runs outside a turn, so it has to call `_arm` itself.
+    """
 
     def __init__(
         self, context: Context, *, identity: Identity, config: GossipConfig, process: ProcessHooks, wanted: Wanted
@@ -125,8 +133,7 @@ class GossipActor(Actor):
         self._asks_gate = False
         """Whether a request for the backup target's permission to found a cluster is under way."""
         self._stops: dict[str, int] = {}
-        """By id, the incarnation in which a member has announced its stop. Only the log depends on it. A member's
-        incarnation is a counter that it raises at each start, and whenever it refutes a suspicion."""
+        """By id, the incarnation in which a member has announced its stop. Only the log depends on it."""
         self._no_link_rate = Rate(context.now, 1, _NO_LINK_LOG_S)
 
     # --- life ---
@@ -244,6 +251,7 @@ class GossipActor(Actor):
 
     @handles(messages.LeaveRequest)
     def _on_leave(self, msg: messages.LeaveRequest, sender: Sender) -> None:
+        # `_leave_done` sends the reply, once the other members have acknowledged this step or the time is up.
         self._leavers.append(sender)
         self._serf.write(SerfWrite(left=msg.phase == "left"))
         self._carry_out(self._swim.leave(self.context.now(), msg.phase))
@@ -290,6 +298,7 @@ class GossipActor(Actor):
             self._do(effect)
 
     def _do(self, effect: messages.Effect) -> None:
+        """Carry out an effect at once, or pass it to `_begin`."""
         match effect:
             case messages.Send():
                 self._send(effect)
@@ -313,7 +322,11 @@ class GossipActor(Actor):
                 self._begin(effect)
 
     def _begin(self, effect: messages.Effect) -> None:
-        """Begin an effect that takes time."""
+        """Begin an effect that takes time, or that only concerns the actor `mark`.
+
+        A `MayFound` is dropped while another is under way, because the core repeats it. `MetSuccessor` is dropped
+        without a backup target (`is_gated`), because there is no `mark` then.
+        """
         match effect:
             case messages.ReserveIncarnations(upto):
                 self.context.spawn(self._reserve(upto), name="reserve")
@@ -364,7 +377,7 @@ class GossipActor(Actor):
             self._carry_out(self._swim.undelivered(self.context.now(), effect.address))
 
     def _adopt(self, adopt: messages.Adopt) -> None:
-        """Make a cluster that has let this server in its own: in memory, in Raft and in serf.db."""
+        """Record the id of the cluster that has let this server in: in memory, in Raft and in serf.db."""
         cluster_id = adopt.cluster_id
         if self._identity.adopt_cluster(cluster_id):
             self.context.ref("raft").tell(adopt)
@@ -400,12 +413,12 @@ class GossipActor(Actor):
         try:
             owner = await self.context.ref("mark").ask(request, timeout_s=FOUND_TIMEOUT_S)
         except AskError:
-            owner = messages.LeaseOwner()
+            owner = messages.LeaseOwner()  # This means that the lease could not be read.
         self._carry_out(self._swim.lease_read(self.context.now(), owner))
         self._arm()
 
     async def _found(self, request: messages.FoundCluster) -> None:
-        """Have Raft found the cluster, and keep its id once that is on its way to the disk."""
+        """Ask Raft to found the cluster until it answers, and only then store the cluster's id in serf.db."""
         await AsyncRetrying(retry=retry_if_exception_type(AskError), wait=wait_fixed(FOUND_RETRY_S))(
             self.context.ref("raft").ask, request, timeout_s=FOUND_TIMEOUT_S
         )
@@ -418,7 +431,7 @@ class GossipActor(Actor):
         self._arm()
 
     def _arm(self) -> None:
-        """Set the timer to what the core waits for now."""
+        """Set the timer to the core's next deadline."""
         deadline = self._swim.next_deadline()
         # A timer that fires a little early finds nothing due and is set again. That is cheaper than moving it after
         # every message.
@@ -465,9 +478,9 @@ def outlook(beginning: InitialState) -> str:
 class SerfWriter:
     """Writes serf.db by way of the persistence actor.
 
-    What must not go back (incarnations, the Lamport clock) is reserved in blocks, ahead of its use. What is only good
-    to know after a restart (members, the times of events) is gathered for a moment and written together, so that gossip
-    does not make the disk busy that Raft needs.
+    Incarnations and the Lamport clock must not go back at a restart. So they are *reserved* in blocks: the file has a
+    number above those in use, and the next run begins there. The members and the times of events are less critical, so
+    they are gathered for a moment and written together. That leaves the disk free for Raft.
     """
 
     def __init__(self, context: Context) -> None:
@@ -518,7 +531,7 @@ class SerfWriter:
             await asyncio.sleep(DISK_RETRY_S)
 
     async def refusal(self, write: SerfWrite) -> str:
-        """Try a write once; returns why it is not on disk, or "".  A failed write stays pending."""
+        """Try a write once, and return why it is not on disk, or "". Persistence may still complete a failed write."""
         try:
             written: SerfWritten = await self._persistence.ask(write, timeout_s=DISK_TIMEOUT_S)
         except AskError as error:
@@ -535,7 +548,7 @@ class SerfWriter:
         await self.written(SerfWrite(cluster_id=cluster_id))
 
     def store(self, effect: messages.StoreEffect) -> None:
-        """Write the Lamport clock and the tags now, and the rest in a moment, with what else comes until then."""
+        """Write the Lamport clock and the tags at once. Gather any other effect for `GATHER_S`."""
         match effect:
             case messages.StoreClock(upto):
                 self.write(SerfWrite(clock=upto))

@@ -45,6 +45,8 @@ cluster uses the target, and the actor `mark` reads it for this module. The code
   cluster. Such a caller is *followed*, which means that this server asks to join and founds nothing.
 - The *gate* is the target's permission of rule 4. A server is *gated* if it has a backup target.
 - A silent seed, or a name without an address, is *passed* if rule 2 allows leaving it out.
+- A cluster is *replaced* once a successor has restored its backups and taken over the target.
+- `Joiner` (join.py) asks peers to let this server in. Durations such as `listen_s` are settings (config.py).
 """
 
 from __future__ import annotations
@@ -112,7 +114,7 @@ class _Seed(Struct):
     named_at: float
     """When this server's peers or another founder last gave it."""
     peer: str = ""
-    """The peer that gives it at present."""
+    """The `--peer` of this server that resolves to the address at present, or "" if none does."""
     member_id: str = ""
     """The id of the founder that has last answered from this address."""
     answered_at: float = -inf
@@ -156,6 +158,7 @@ class Bootstrap:
         """Whether one of the peers is a DNS name for several servers, so that founders have to share the addresses they
         know. Otherwise the peers list the founders one by one, and the set is exactly that list."""
         self._seeds: dict[str, _Seed] = {}
+        """The seeds by address."""
         self._heard: dict[str, BootstrapStatus] = {}
         """The latest status of each founder, by id. A founder is listed only after it has answered at a seed. From then
         on, the status in its own questions counts too."""
@@ -177,7 +180,8 @@ class Bootstrap:
         self._is_lease_free = False
         """Whether nobody holds the ownership lease, at a target that lets only one cluster take it (rule 2)."""
         self._objection = ""
-        """Why the target is not for this server.  It is then never ready, which holds the other founders back too."""
+        """Why this server must not found a cluster at its target, or "". With an objection, this server is never
+        ready, which holds the other founders back too."""
         self._is_reading_lease = False
         self._began_at = inf
         self._planned = ""
@@ -191,9 +195,11 @@ class Bootstrap:
         """Why the backup target holds that cluster back. It is "" until all founders are ready and the target is
         asked."""
         self._next_at = inf
+        """When `_repeat` asks all seeds again."""
         self._warns_at = inf
         """From then on the log says what this server waits for."""
         self._has_named_missing = False
+        """Whether the log has had its one line about the founders that are merely missing."""
 
     def begin(self, now: float) -> None:
         if self._is_on and self._is_gated:
@@ -256,7 +262,11 @@ class Bootstrap:
             self._shared.send(address, self._status(now, address, is_answer=False))
 
     def _status(self, now: float, asked: str, *, is_answer: bool) -> BootstrapStatus:
-        # Only what this server knows at first hand, or founders would remind each other of a dead address for ever.
+        """This server's status, as a question or an answer. `asked` is the address to which the question goes or went.
+
+        An answer repeats `asked`, so that the asker can tell which of its seeds leads to this server.
+        """
+        # Only addresses known at first hand are shared, or founders would remind each other of a dead one for ever.
         known = [address for address, seed in self._seeds.items() if self._knows(now, seed)]
         addresses = known[:SEEDS_MAX] if self._goes_by_name and self._is_on else None
         own, name = self._shared.members.own, self._shared.cluster_name.written
@@ -313,7 +323,11 @@ class Bootstrap:
         return status is not None and bool(status.peers) and {*status.peers}.isdisjoint(self._peers)
 
     def _lists_others(self, status: BootstrapStatus) -> bool:
-        """Whether a founder has a peer that is missing here. One such peer may be its name for this server."""
+        """Whether a founder lists a peer that this server does not list, apart from this server itself.
+
+        If neither list is known to contain this server, one extra peer is allowed, because that may be the founder's
+        name for this server.
+        """
         own, further = self._shared.members.own.address, {*status.peers} - {*self._peers}
         is_own_known = own in further or self._deployment.leads_to(own)
         return len(further - {own}) > (0 if is_own_known else 1)
@@ -322,7 +336,7 @@ class Bootstrap:
         """Forget the founders that are at no seed any more, and the calls that have not been repeated."""
         ids = {seed.member_id for seed in self._seeds.values()}
         self._heard = {member_id: status for member_id, status in self._heard.items() if member_id in ids}
-        # A member that looks for a failed one calls seldom.
+        # A member that is looking for a failed member calls only about every `join_retry_max_s`.
         since = now - (self._config.founder_silence_s if self._is_gated else 2 * self._config.join_retry_max_s)
         self._calls_heard = {address: call for address, call in self._calls_heard.items() if call.called_at > since}
         if self._is_gated:
@@ -340,7 +354,8 @@ class Bootstrap:
             self._shared.counts["ignored messages"] += 1
             return
         if status.record.id == own.id:
-            # This server by another address.  An answer would not arrive: links carry nothing to their own server.
+            # This server has reached itself by another address. The question counts as its own answer, because the
+            # links would not deliver an answer to their own server.
             self._answered(now, status)
         elif cluster_id in ("", self._ready) and not self._shared.is_replaced():
             # A server that has founded goes on answering, for those that have not heard that all are ready.
@@ -368,8 +383,10 @@ class Bootstrap:
             return
         self._calls_heard.pop(source.address, None)
         if join.is_replaced:
-            # A restarted server calls before it has read the lease, so a crash loop could hold the founders back for
-            # ever. A cluster that only yields to a restore may have unshipped writes, so its earlier call still counts.
+            # The caller now knows that it is replaced, so its earlier call is withdrawn. A restarted server calls
+            # before it has read the lease, so a crash loop could otherwise hold the founders back for ever. But the
+            # call stays until a successor has really served (`_replaced`), because the caller may have writes that it
+            # has not uploaded to the target.
             earlier = self._callers.get(source.address)
             if earlier and earlier.join.record.id == record.id and join.cluster_id in self._replaced:
                 del self._callers[source.address]
@@ -515,7 +532,10 @@ class Bootstrap:
             self._shared.out.append(MayFound(ready))
 
     def on_gate(self, now: float, cluster_id: str, why_not: str) -> None:
-        """The backup target's answer.  A permission holds for this moment alone."""
+        """Take the answer to `MayFound`, in which an empty `why_not` is the permission.
+
+        A permission is used at once or dropped. So if the founders are no longer all ready, they have to ask again.
+        """
         if self._is_on:
             self._consider(now)
         if not (self._is_on and self._gate and cluster_id == self._ready):
@@ -532,7 +552,8 @@ class Bootstrap:
         self._shared.cluster_id = self._ready
         for status in (self._heard[member.id] for member in members if member.id in self._heard):
             self._shared.cluster_name.learn(status.cluster_name)
-        # Otherwise the level would rise only once the last founder has answered the leader, after the first calls.
+        # The cluster begins at the highest level (set of features) that all founders allow. If it began lower, it could
+        # rise only once the last founder has answered the leader, which may be after the first requests of clients.
         others = (self._heard[member.id].level for member in members if member.id != self._shared.members.own_id)
         level = min([allowed_level(self._config.max_level), *others])
         self._shared.out.append(
@@ -580,6 +601,7 @@ class Bootstrap:
         return self._is_lease_free and has_other and bool(self._names.get(peer).error)
 
     def _others(self) -> list[tuple[str, _Seed]]:
+        """The seeds with their addresses, except those that have turned out to lead to this server itself."""
         return [
             (address, seed) for address, seed in self._seeds.items() if seed.member_id != self._shared.members.own_id
         ]
@@ -618,7 +640,7 @@ class Bootstrap:
     # --- what can be asked ---
 
     def missing(self, now: float) -> list[str]:
-        """Describe what this server waits for."""
+        """The lines for `status` that say what this founder waits for. There are none once it has a cluster."""
         if not self._is_on:
             return []
         if self._callers:

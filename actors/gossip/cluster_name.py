@@ -1,9 +1,11 @@
 """Compares cluster names (``--cluster-name``), and lets members that were given no name learn it.
 
-Each member carries the name as a tag. So serf.db stores the name. A server gets the tag only after it has a cluster, so
+The name keeps a server from joining another cluster that has the same key. Each member carries the name as a tag, so
+gossip spreads it, and stores it in serf.db with the other tags. A server gets the tag only after it has a cluster, so
 that a server which is turned away stores no name.
 
-A name is written as NAME, or as OLD:NEW while a cluster is being renamed.
+A name is *written* as NAME, or as OLD:NEW while a cluster is being renamed. Its *present* name is NAME or NEW. The
+*given* name comes from this start's option, and the *stored* name from serf.db. An empty text means no name.
 """
 
 from __future__ import annotations
@@ -43,7 +45,7 @@ def setting_error(written: str, tags: Mapping[str, str]) -> str:
 
 
 def present(written: str) -> str:
-    """The name that holds from now on."""
+    """NEW for "OLD:NEW", and otherwise the name itself."""
     return written.rpartition(":")[2]
 
 
@@ -78,7 +80,8 @@ def ways_out(stored: str, given: str) -> str:
 def why_not_start(given: str, own: Mapping[str, str], members: Iterable[Mapping[str, str]]) -> str:
     """Why a member with these stored tags cannot start under this name, or "".
 
-    A server that was away while its cluster got a name has stored no name of its own, but may have the others' tags.
+    `own` are this server's stored tags, and `members` are those of the other members. The others' tags count only if
+    this server has stored no name of its own, as when it was away while its cluster got a name.
     """
     stored = [name_in(own)] if name_in(own) else sorted(filter(None, map(name_in, members)))
     if not (given and stored) or any(covers(given, name) for name in stored):

@@ -6,7 +6,8 @@ says why. Where a formula speaks of n, it means the members that are not known t
 A member that misses a probe is first *suspected*, and has time to object before it counts as failed. A *confirmation*
 is a further member's report of the same suspicion. A server's *health score* rises when the server seems to be slow
 itself. *Push/pull* is the exchange of all records between two members. A *call* is a member's invitation to empty
-servers that might otherwise found a second cluster.
+servers that might otherwise found a second cluster. A *digest* is a hash of the members that a server knows, which it
+sends with each answer to a probe.
 """
 
 from collections.abc import Mapping
@@ -20,45 +21,47 @@ class GossipConfig:
     """The settings of one server. All members of a cluster should use the same profile.
 
     Failure detection:
-        probe_interval_s: one member is probed in each interval, times health score + 1. Detecting a silent member
-            starts e/(e-1) = 1.58 intervals after its death on average, 2n - 1 at worst (SWIM, section 3).
-        probe_timeout_s: how long a direct answer may take, times health score + 1 (Lifeguard scales both; memberlist
-            scales the interval alone). What is left of the interval belongs to the indirect probes.
-        indirect_probes: k, how many members are asked to probe in our place.
-        health_max: the health score is 0 (well) to this: the interval becomes 9 times as long at 8.
-        suspicion_mult: shortest suspicion = suspicion_mult * (1 + max(0, log10 n - 1) / 2) * probe_interval_s, and the
-            number of confirmations that lead to it is suspicion_mult - 2 (none are awaited when n - 2 members cannot
-            give them). memberlist's grows with log10 n, twice as fast above 10 members. In a larger cluster an
-            objection takes longer to reach all, but by fractions of a second (`make gossip-scale`), and with
-            memberlist's formula one silent host in a hundred is not known failed for more than 13 s among 100 members.
+        probe_interval_s: a server probes one member in each interval. A dead member is first probed after
+            e/(e-1) = 1.58 intervals on average, and after 2n - 1 at worst (SWIM, section 3).
+        probe_timeout_s: how long a direct answer may take. The rest of the interval belongs to the indirect probes.
+        indirect_probes: how many members are asked to probe in this server's place (k in SWIM).
+        health_max: the highest health score, where 0 means well. The probe interval and the probe timeout are
+            multiplied by the score plus 1, as in Lifeguard. memberlist scales only the interval.
+        suspicion_mult: shortest suspicion = suspicion_mult * (1 + max(0, log10 n - 1) / 2) * probe_interval_s.
+            A suspicion begins with the longest timeout, and shrinks to the shortest with suspicion_mult - 2
+            confirmations. If the cluster is too small for so many, the shortest applies at once.
+            Above 10 members, memberlist's timeout grows twice as fast. That is not needed, because an objection takes
+            only fractions of a second longer in a larger cluster (`make gossip-scale`). With memberlist's formula and
+            100 members, it can take more than 13 s until a silent host is known to have failed.
         suspicion_max_mult: longest suspicion = suspicion_max_mult * shortest.
-        process_gone_grace_s: what a suspected member has left to speak up once two members have seen that its process
-            is gone (a refused connection). Long enough for the links of a living process to be bound again, and for
-            a refutation to arrive by way of others.
+        process_gone_grace_s: how long a suspected member may still object after two members have seen that its process
+            is gone (a refused connection). In this time, a living process can open its port again, and its objection
+            can arrive by way of other members.
         stall_s: a timer that is this late means that this process stood still, not that others were silent.
 
     Dissemination:
-        gossip_interval_s, gossip_nodes: what there is to tell goes to this many random members in each interval; what
-            is new, after a tenth of it (dissemination.py).
+        gossip_interval_s, gossip_nodes: in each interval, the waiting changes go to this many members. While a change
+            is new, the next round may follow after a tenth of the interval (dissemination.py).
         gossip_to_dead_s: how long after its failure a member is still told, so that it can object.
         retransmit_mult: a change is sent retransmit_mult * ceil(log10(n + 1)) times, and is new for half of them.
-        message_bytes: about this much of what is new goes along with one message.
-        push_pull_interval_s: full state is compared with a random member's, and exchanged if it differs; 2, 3 ... times
-            as rarely above 32, 64 ... A tenth of it lies between two exchanges that digests in answers lead to.
-
+        message_bytes: about how many bytes of changes one message carries.
+        push_pull_interval_s: how often a server compares all its records with a random member's, and exchanges them if
+            they differ. The interval is twice as long above 32 members, three times as long above 64, and so on. A
+            differing digest starts an exchange too, but at most once in a tenth of the interval.
         query_mult: a query waits for answers gossip_interval_s * query_mult * ceil(log10(n + 1)), as Serf's.
 
     Joining and leaving:
         join_timeout_s: how long one attempt waits for an answer.
         join_retry_min_s, join_retry_max_s: attempts to one address start this far apart and back off to this, for ever.
-            Failed members share the load: the distance is multiplied by n / 8 in clusters of more than 8.
-        call_interval_s: members call a vacant address at which founders would wait this often (second_cluster.py).
+            All members look for a failed member, so above 8 members the pause between those attempts grows by n / 8.
+        call_interval_s: how often a member calls each address at which founders would wait, unless a live member has
+            that address (second_cluster.py). *Founders* are empty servers that are about to create a cluster.
         listen_s: how long founders that have found each other wait for such a call. It covers the longest pause between
             two dials of a link, a handshake and call_interval_s.
         leave_timeout_s: how long a leave waits for acknowledgements.
         left_reap_s, failed_reap_s: when a member that left, or failed, is forgotten.
         app: what the state machine is called (actors/app.py); a server with another one is not let in.
-        max_level: the highest level at which this server founds a cluster, or 0 for no limit.
+        max_level: the highest level (storage/levels.py) at which this server founds a cluster, or 0 for no limit.
     """
 
     probe_interval_s: float = 1.0
@@ -167,8 +170,8 @@ WAN = evolve(
     listen_s=15.0,
     leave_timeout_s=6.0,
 )
-# Several servers of one machine share its cores, so patience is not cut as far as memberlist's local profile does:
-# a process that waited a second for the processor is no dead process.
+# The timeouts are not cut as far as in memberlist's local profile, because the servers of one machine share its cores.
+# A process that has waited a second for the processor must not count as dead.
 LOCAL = evolve(
     LAN,
     probe_interval_s=0.5,

@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from actors.gossip.member import MemberRecord
     from actors.verdict import Succession
 
+# The levels of the logging module, for `GossipState.note`.
 INFO = 20
 WARNING = 30
 ERROR = 40
@@ -60,7 +61,7 @@ class Wanted(Struct, frozen=True):
 
     peers: tuple[str, ...] = ()
     expect: int = 0
-    """How many servers start a cluster together, if there is none; 0 to wait for one."""
+    """How many servers, the *founders*, start a cluster together if there is none. With 0, this server only joins."""
     replay: bool = False
     """Whether a new server asks for the user events from before it joined."""
     answers: Callable[[str], bool] = _nobody
@@ -74,11 +75,12 @@ class Wanted(Struct, frozen=True):
     may_end: Callable[[], bool] = bool
     """Whether the cluster may be about to end for good. No new server is let in then, because it would wait forever."""
     is_replaced: Callable[[], bool] = bool
-    """Whether the cluster has a successor. Its members say so when they call founders, which then need not wait for
-    it."""
+    """Whether a new cluster has restored this cluster's backups and taken its place. This server says so in each
+    `Join`, so that founders know that they need not wait for this cluster."""
     is_empty: Callable[[], bool] = bool
     """Whether this server has no log, and has heard no leader."""
     cluster_name: str = ""
+    """The value of --cluster-name."""
     succession: Callable[[], Succession | None] = type(None)
     """The clusters that this server's cluster has replaced."""
 
@@ -200,7 +202,7 @@ class GossipState:
         self.succession: Callable[[], Succession | None] = type(None)
         """These four functions are copied from `Wanted` by the core."""
         self.has_met = False
-        """Whether this server has been among others of its cluster in this run."""
+        """Whether this server has joined another member, or has let one join, in this run."""
         self.stood_still_s = 0.0
         """For how long this process was paused in this run, see `Swim._wake`."""
         self.config = config
@@ -233,7 +235,7 @@ class GossipState:
         return self._sequence
 
     def has_issued(self, sequence: int) -> bool:
-        """Whether an answer with this number can be to a message of this run."""
+        """Whether `sequence` has returned this number in this run, so that an answer with it is meant for this run."""
         return self._first_sequence < sequence <= self._sequence
 
     def send(self, address: str, message: object) -> None:
@@ -243,7 +245,7 @@ class GossipState:
         self.out.append(Note(level, text))
 
     def note_once(self, level: int, text: str) -> None:
-        """A line for the log that would otherwise be repeated with every message of another server."""
+        """Log a line unless it has been logged before, because another server's messages may cause it again."""
         if text not in self._said:
             if len(self._said) >= SAID_MAX:
                 self._said.clear()

@@ -154,7 +154,7 @@ class Swim:
     # --- what drives it ---
 
     def start(self, now: float) -> list[Effect]:
-        """Take over the members from serf.db, announce this server, and contact the peers and members."""
+        """Restore the members of the last run, announce this server, and contact its `--peer`s and those members."""
         self._id_conflicts.begin(now)
         self._states.remember(now, self._beginning.remembered)
         self._local.announce(now, Intent.JOIN)
@@ -214,9 +214,9 @@ class Swim:
         return self._finish(now)
 
     def force_leave(self, now: float, name: str, *, prune: bool = False) -> tuple[MemberRecord, list[Effect]]:
-        """Declare a failed member left, by name or id. prune: and have it forgotten, as one that has left can be too.
+        """Declare that a failed member has left, and return its new record with the effects. Raises ForceLeaveError.
 
-        Returns its new record too. Raises ForceLeaveError.
+        `name` may also be an id. With `prune`, all members stop showing it, which also works for one that has left.
         """
         member = to_force(self._members, name, prune=prune)
         now = self._wake(now)
@@ -242,13 +242,16 @@ class Swim:
         return started, self._finish(now)
 
     def answer_query(self, now: float, query_id: int, payload: bytes, error: str) -> tuple[str, list[Effect]]:
-        """Answer a query that was heard; why that was not possible, or ""."""
+        """Answer a query that this server has heard. The returned text says why the asker gets no payload, or is ""."""
         now = self._wake(now)
         reason = self._user_messages.queries.answer(now, query_id, payload, error)
         return reason, self._finish(now)
 
     def evidence(self, now: float, address: str, reason: str) -> list[Effect]:
-        """The links saw that the process at this address is gone. One accuser alone brings no member down."""
+        """Accuse the member at this address, because this server's links have seen that its process is gone.
+
+        The member only becomes suspect, because the fault may lie in this server's own connection.
+        """
         now = self._wake(now)
         self._joiner.explain(address, reason)
         self._joiner.undelivered(now, address)
@@ -268,7 +271,7 @@ class Swim:
         return self._finish(now)
 
     def reserved(self, now: float, upto: int) -> list[Effect]:
-        """Incarnations up to and with this one are on disk."""
+        """The outcome of a ReserveIncarnations: the numbers up to and including `upto` are on disk, and may be used."""
         now = self._wake(now)
         self._local.reserved(now, upto)
         return self._finish(now)
@@ -281,13 +284,13 @@ class Swim:
         return self._finish(now)
 
     def gate_answered(self, now: float, cluster_id: str, why_not: str) -> list[Effect]:
-        """The outcome of a MayFound: why this cluster has to wait, or ""."""
+        """The outcome of a MayFound: why the backup target does not allow founding this cluster yet, or ""."""
         now = self._wake(now)
         self._bootstrap.on_gate(now, cluster_id, why_not)
         return self._finish(now)
 
     def lease_read(self, now: float, owner: LeaseOwner) -> list[Effect]:
-        """The outcome of a ReadLease."""
+        """The outcome of a ReadLease: which cluster owns the backup target."""
         now = self._wake(now)
         self._bootstrap.on_lease(now, owner)
         return self._finish(now)
@@ -308,7 +311,7 @@ class Swim:
 
     @property
     def tags(self) -> dict[str, str]:
-        """This server's own tags, those included that others have not been told of yet."""
+        """This server's own tags, including a change that is not in its record yet."""
         return self._local.tags
 
     @property
@@ -397,7 +400,7 @@ class Swim:
                 # The pause was long enough for the others to declare this server dead, so it compares its state at
                 # once.
                 self._gossiper.catch_up(self._due)
-        # What is due must not come short by a rounding error.
+        # Once the deadline has come, the result must not be before `_due` because of a rounding error.
         return self._shared.time(now) if late_s < 0 else max(self._shared.time(now), self._due)
 
     def _finish(self, now: float) -> list[Effect]:

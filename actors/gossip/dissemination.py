@@ -36,9 +36,9 @@ OWN_MAX: Final = QUEUE_MAX // 2
 LIGHTEST: Final = 16
 """The minimum wire size of a user event or query."""
 AHEAD: Final = 5
-"""How many rounds of gossip a member may be ahead of one in each interval."""
+"""How many rounds of gossip a member may send early, beyond its one round per interval (`GossipTimer`, rule 2)."""
 RECORDS_PER_PART: Final = 500
-"""Records in one message: a state of any size travels in parts that mean something on their own."""
+"""The most records in one message. A larger state travels in parts, each of which can be merged without the others."""
 
 T = TypeVar("T")
 
@@ -89,7 +89,7 @@ class _BroadcastQueue(Generic[T]):
 class Broadcasts(_BroadcastQueue[str]):
     """The ids of the members whose record has changed, the newest first.
 
-    What is sent is what is known when it is sent, so the newest record always replaces an older one.
+    The record is looked up only when it is sent, so the queue never spreads an outdated one.
     """
 
     def add(self, member_id: str) -> None:
@@ -97,7 +97,10 @@ class Broadcasts(_BroadcastQueue[str]):
         self._put(member_id, member_id)
 
     def take(self, now: float, *, first: Iterable[str] = ()) -> list[MemberRecord]:
-        """The records to piggyback on one message: about `first`, then from the queue, within message_bytes."""
+        """The records for one message: those of the ids in `first`, and then queued ones up to `message_bytes`.
+
+        A queued record stays in the queue until it has been taken `retransmit_limit` times.
+        """
         wanted = {record.id: record for member_id in first if (record := self._members.get(member_id)) is not None}
         room = self._config.message_bytes - sum(record.weight for record in wanted.values())
         for member_id in self._head():
@@ -111,7 +114,7 @@ class Broadcasts(_BroadcastQueue[str]):
         return [self.aged(record, now) for record in wanted.values()]
 
     def aged(self, record: MemberRecord, now: float) -> MemberRecord:
-        """A record as it is sent: one about the dead says for how long they are known dead."""
+        """Add to a record how long its member has been gone, so that a newcomer forgets it when the others do."""
         return record if record.is_live else replace(record, age_s=int(self._members.age_s(record.id, now)))
 
     def _head(self) -> list[str]:
@@ -134,7 +137,7 @@ class UserBroadcasts(_BroadcastQueue[UserEvent | UserQuery]):
     def add(self, message: UserEvent | UserQuery) -> None:
         """Queue a message.  A full queue evicts the one that was sent most often."""
         if len(self._members) == 1:
-            # Nobody is there; a server that comes later gets it in an exchange, if it wants it.
+            # This server is the only member. A server that joins later can still get the events, with --replay.
             return
         if len(self) >= QUEUE_MAX:
             most = max(sends for sends, level in self._levels.items() if level)
@@ -143,7 +146,7 @@ class UserBroadcasts(_BroadcastQueue[UserEvent | UserQuery]):
         self._put(id(message), message)
 
     def take(self, room: int, *, alone: bool) -> list[UserEvent | UserQuery]:
-        """The broadcasts to piggyback within this room.  alone: the message has nothing else, so one always fits."""
+        """The broadcasts that fit into `room` bytes. If the message has nothing else (`alone`), one always fits."""
         taken: dict[Hashable, UserEvent | UserQuery] = {}
         for sends in sorted(self._levels):
             for key, message in self._levels[sends].items():
@@ -221,7 +224,7 @@ class StateExchange:
             self.send_all(now, source.address, reply=True)
 
     def send_all(self, now: float, address: str, *, reply: bool) -> None:
-        """Send all records. reply: and ask for all that are known there."""
+        """Send all records. With `reply`, the last part asks the receiver to send all of its own in return."""
         parts = self.parts(now)
         for number, part in enumerate(parts, start=1):
             self._shared.send(address, Sync(part, reply=reply and number == len(parts)))
@@ -299,7 +302,7 @@ class Gossiper:
         if ack.records or self._has_news() or now < self._repair_at:
             return
         differs = ack.digest != self._members.digest
-        # No clock goes beyond the maximum: a member that claims more is not to be caught up with.
+        # This server's clock stops at the maximum, so without the `min` it would stay behind a higher claim for ever.
         is_behind = min(ack.event_clock, COUNTER_MAX) > self._user_messages.events.clock
         if differs or is_behind:
             self._repair_at = now + self._config.repair_s(self._members.live_count)

@@ -68,7 +68,7 @@ class DispatchError(ValueError):
 
 
 class UserMessages:
-    """The user events and queries of one core, and what two members tell each other of both."""
+    """Holds this server's user events and queries, and handles `EventSync`, which carries the clocks of both."""
 
     def __init__(self, shared: GossipState, beginning: InitialState) -> None:
         wanted = beginning.wanted
@@ -160,7 +160,7 @@ class UserEvents:
         return EventSync(step, self._recent.floor, _digest(self._recent), events)
 
     def answer(self, teller: str, sync: EventSync) -> EventSync | None:
-        """Merge the events that this server has missed, and answer with those that the peer has missed."""
+        """Take the events of one step of a comparison. Return the next step, or None if the teller lacks nothing."""
         self.learn(sync.events, teller)
         mine = [event for event in self._recent if event.ltime > sync.floor]
         if sync.step == 0 and _digest(mine) != sync.digest:
@@ -205,11 +205,11 @@ class AskedQuery(Struct):
 
 
 class Queries:
-    """Queries: a question to all members, or to some, and their answers to the one that asks.
+    """Sends this server's queries and collects the replies, and receives the queries of other members.
 
-    As in Serf a query goes out by gossip and the replies come straight back. A member says in its acknowledgement
-    whether an answer is to follow, so a query ends as soon as everybody who was meant has spoken, and its timeout is
-    only for those who do not. Names that begin with _quorate_ are answered here, or by nobody.
+    As in Serf, a query goes out by gossip and the replies come straight back. A member says in its acknowledgement
+    whether an answer will follow. So a query ends as soon as all matching members have replied, and its timeout matters
+    only if some stay silent. A query whose name begins with _quorate_ is only acknowledged, and reaches no handler.
     """
 
     def __init__(self, shared: GossipState, *, clock: int, answers: Callable[[str], bool]) -> None:
@@ -219,6 +219,7 @@ class Queries:
         """Tells whether a handler on this server answers the queries of a name."""
         self._recent: Recent[None] = Recent(clock, count_max=KEPT_MAX, bytes_max=QUERIES_KEPT_BYTES_MAX)
         self._asked: dict[int, AskedQuery] = {}
+        """This server's own queries that still wait for replies, by id."""
         self._open: dict[int, tuple[UserQuery, float]] = {}
         """Queries that this server may answer once, and until when."""
 
@@ -381,7 +382,7 @@ class Recent(Generic[T]):
     An eviction raises the floor to the item's Lamport time, and items at or below the floor are ignored.  So the limits
     can lose a late item, but never deliver one twice.
 
-    clock: the highest time heard of in earlier runs; all up to it is old.
+    `clock` and `floor` both begin at the highest time that earlier runs of this server have heard of.
     """
 
     def __init__(self, clock: int, *, count_max: int, bytes_max: int) -> None:
@@ -390,7 +391,7 @@ class Recent(Generic[T]):
         self._count_max = count_max
         self._bytes_max = bytes_max
         self._by_time: dict[int, dict[Hashable, tuple[T, int]]] = {}
-        """Items with their sizes, by their keys."""
+        """By Lamport time and then by key, each item with its size. Two senders may use the same time."""
         self._count = 0
         self._bytes = 0
 
@@ -414,6 +415,7 @@ class Recent(Generic[T]):
         self._by_time.setdefault(ltime, {})[key] = item, size
         self._count += 1
         self._bytes += size
+        # All items of one time are evicted together, because the floor cannot tell them apart.
         while len(self._by_time) > 1 and (self._count > self._count_max or self._bytes > self._bytes_max):
             oldest = min(self._by_time)
             gone = self._by_time.pop(oldest).values()

@@ -46,12 +46,13 @@ class Probe(Struct):
     direct_until: float
     """When the relays are asked. It is infinity once they have been."""
     until: float
+    """When the probe fails if no `Ack` has come."""
     relays: dict[str, bool] = {}
-    """Members asked to probe too, and whether each has said that it got no answer."""
+    """By the id of each relay, whether it has sent a `Nack`."""
 
 
 class Prober:
-    """Probes one member an interval."""
+    """Probes one member in each interval. A *round* probes every live member once, in a random order."""
 
     def __init__(self, shared: GossipState, states: MemberStates) -> None:
         self._shared = shared
@@ -88,14 +89,11 @@ class Prober:
             self._begin(now)
 
     def admit(self, member_id: str) -> None:
-        """Put a new member at a random place of the round: it is not probed last because it is new."""
+        """Put a new or returned member at a random place of this round, so that it need not wait for the next one."""
         self._round.insert(self._shared.rng.randint(0, len(self._round)), member_id)
 
     def answered(self, sequence: int, target: str) -> bool:
-        """Something has answered from the target's address, or a relay for it: the probe is over.
-
-        False when that comes too late to count.
-        """
+        """End the probe, because an answer has come directly or by a relay. Return False if it has ended already."""
         probe = self._probe
         if probe is None or (probe.sequence, probe.target.id) != (sequence, target):
             return False
@@ -127,7 +125,11 @@ class Prober:
             self._states.accuse(now, stranger.target, ADDRESS_TAKEN)
 
     def greet(self, now: float, target: MemberRecord) -> None:
-        """Send an extra ping, without awaiting an ack.  A suspect learns of the suspicion, or its link fails."""
+        """Send a suspect an extra ping, without waiting for an ack.
+
+        If the suspect is alive, it learns of the suspicion and refutes it. If its process is gone, the connection is
+        refused, and this server becomes a further accuser.
+        """
         records = self._shared.broadcasts.take(now, first=(target.id,))
         self._shared.send(target.address, Ping(self._shared.sequence(), target.id, records))
 
@@ -197,6 +199,7 @@ class Relay(Struct):
     """One probe for another member."""
 
     asker: str
+    """The address of the member that has sent the `PingRequest`."""
     sequence: int
     """The requester's sequence number for the probe."""
     target: str

@@ -7,7 +7,9 @@ the same messages to meet again after a restart or a partition. `Joiner` decides
 A *peer* is an address or a DNS name from `--peer`. A *target* is an address that the joiner tries, and has nothing to
 do with the backup target. A *call* is a `Join` that a member sends to where founders may be waiting
 (second_cluster.py). A *neighbour* is an unrelated cluster with the same key, which has got an address that a member
-used to have. The *links* are the actor that carries messages between servers.
+used to have. The *links* are the actor that carries messages between servers. A *founder* is an empty server that will
+create a cluster with others unless it finds one (bootstrap.py). The *ownership lease* is a record in the backup target
+that says which cluster uses it.
 
 Two clusters never merge: each side keeps its cluster id and reports the other (second_cluster.py).
 """
@@ -77,7 +79,7 @@ class JoinTarget(Struct):
     asked: bool = False
     """Whether the command `join` waits for the outcome, which a `JoinDone` reports."""
     member_id: str = ""
-    """Who is expected there, or has answered from there."""
+    """The id of the member that is expected at the address, or has answered from there. It is "" if none is known."""
     nonce: int = 0
     """The number of the attempt under way, which its answer repeats. It is 0 between attempts."""
     attempts: int = 0
@@ -94,6 +96,9 @@ class Joiner:
 
     A server without a cluster asks one address at a time: asking two that belong to different clusters at once could
     make it a member of both.
+
+    A target is either between attempts (`nonce` is 0) or has one under way, and always has a deadline. An attempt ends
+    in `_mark_reached`, which drops the target unless it is a peer, or in `_fail`, which sets a growing pause.
     """
 
     def __init__(self, shared: GossipState, calls: FounderCalls) -> None:
@@ -105,14 +110,14 @@ class Joiner:
         self._deadlines = Deadlines()
         """When the next attempt begins, or the one under way is given up; by address."""
         self._recent: dict[str, float] = {}
-        """When the members that failed last did so, by address."""
+        """The addresses of the `RECENT_MAX` members that have failed most recently, each with the time of failure."""
         self._next_shared_at = -inf
         self.is_stopped = False
         """Set by the core once this server has left the cluster."""
         self.begins_at = -inf
         """No attempt begins earlier: a founder reads its target's ownership lease first."""
         self.quiet_until = -inf
-        """Until then this founder expects that the others have not started yet, and bootstrap.py says so."""
+        """Until then, a founder logs few failures, because the others may not have started. bootstrap.py sets it."""
         self.expects: tuple[str, ...] = ()
         """The ids of the cluster that holds that lease, and of its servers; bootstrap.py sets them. `Join` carries
         them, so that a neighbour to which stale DNS leads knows none of them, and refuses."""
@@ -210,7 +215,7 @@ class Joiner:
     # --- answers ---
 
     def answered(self, now: float, nonce: int, member_id: str) -> bool:
-        """An attempt was welcomed. False for an attempt that is not under way."""
+        """End the attempt to which a `Joined` has come. Return False if no such attempt is under way."""
         target = self._under_way(nonce)
         if target is None:
             return False
@@ -248,7 +253,7 @@ class Joiner:
             self._fail(now, target, target.no_link or "no connection", is_starting=is_starting)
 
     def explain(self, address: str, reason: str) -> None:
-        """Why there is no link to this address so far. It may still come up, so an attempt under way goes on."""
+        """Record why there is no link to this address. It may still come up, so an attempt under way goes on."""
         target = self._targets.get(address)
         if target is not None:
             target.error = target.no_link = reason
@@ -293,9 +298,9 @@ class Joiner:
                 self._shared.out.append(LookElsewhere(target.address))
 
     def _may_lead_to_more(self, target: JoinTarget) -> bool:
-        """Whether half of the members are missing, and this peer may be a name that stands for them too.
+        """Whether at least half of the members are missing, and this peer may be a DNS name that leads to them too.
 
-        After all have moved, such a name is the only way to them.
+        If all members have come back at new addresses, such a name is the only way to find them.
         """
         if not target.is_peer or self._members.holder_of_address(target.address) is not None:
             return False
@@ -458,7 +463,7 @@ class JoinHandshake:
             self._decline(now, source, joined)
             return
         if not self._shared.cluster_id:
-            # A welcome may be for the server that had this address before.
+            # A nonce that this run has not issued may answer a `Join` of the server that had this address before.
             if not self._shared.has_issued(joined.nonce) or self._declines_name(now, source, joined):
                 return
             self._shared.cluster_id = joined.cluster_id
@@ -494,7 +499,8 @@ class JoinHandshake:
             if refusal.code == NAME_TAKEN and not self._shared.has_met:
                 self._shared.out.append(EndProcess(reason))
             return
-        # This server has welcomed the sender, which has joined another cluster instead. So it is declared left here.
+        # The refusal answers no attempt, so it may decline this server's `Joined`. If the sender belongs to another
+        # cluster, this server has listed it by mistake, and declares that it has left.
         elsewhere = refusal.code in (OTHER_CLUSTER, NEIGHBOUR) and refusal.cluster_id != self._shared.cluster_id
         member = self._members.get(source.id)
         if elsewhere and member is not None and member.is_live:
@@ -503,7 +509,7 @@ class JoinHandshake:
             self._states.announce_for(now, source.id, Intent.LEFT)
 
     def _refusal(self, now: float, source: Source, join: Join) -> tuple[str, str]:
-        """The code and the line of a refusal, or two empty strings."""
+        """The code of a refusal and its reason for people, or two empty strings if the server may join."""
         record, own, cluster_id = join.record, self._members.own, self._shared.cluster_id
         error = record_error(record) or (
             "" if record.id == source.id else "the member record describes a different server"
@@ -537,7 +543,7 @@ class JoinHandshake:
         return ("", "") if join.has_met else self._name_taken(now, record)
 
     def _belongs_elsewhere(self, source: Source, join: Join) -> tuple[str, str] | None:
-        """The refusal of a server that has another cluster, or seeks one."""
+        """The code and the reason if the server has another cluster or is looking for another, and otherwise None."""
         cluster_id, name = self._shared.cluster_id, self._shared.cluster_name.written
         if join.cluster_id == cluster_id:
             return None
@@ -603,14 +609,18 @@ class JoinHandshake:
         )
 
     def _declines_name(self, now: float, source: Source, joined: Joined) -> bool:
-        """Reject a welcome into a cluster of another name, from a member that has yet to learn that name."""
+        """Reject a welcome if its records show a cluster of another name, and return whether it was rejected.
+
+        Usually the member refuses the `Join` itself, but it cannot do so before it has learned its cluster's name.
+        """
         own, names = self._shared.cluster_name.written, names_of(joined.records)
         if not names or not all(differ(own, name) for name in names):
             return False
         reason = _other_name(source.address, names[0], own)
         self._joiner.refused(now, joined.nonce, OTHER_NAME, reason)
         self._shared.note_once(WARNING, reason)
-        # With this code and no cluster, the member lets this server leave and reports no second cluster.
+        # This code makes the member declare that this server has left. The empty cluster id keeps the member from
+        # reporting a second cluster.
         self._shared.send(source.address, JoinRefused(joined.nonce, "", OTHER_CLUSTER, reason))
         return True
 

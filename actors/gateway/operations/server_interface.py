@@ -1,6 +1,10 @@
-"""What the gateway needs of its server, and no actor can answer.
+"""The interfaces through which the gateway reaches the server as a whole, for what no single actor can answer or do.
 
-The node implements these protocols, and tests fake them.
+The gateway is the actor that handles the requests of clients and operators. It gets a `ServerInterface`, whose
+properties lead to the other protocols here. `Node` (actors/server/node.py) implements it, and tests fake it.
+
+An *incarnation* is one run of an actor, from a start to the next restart. A *recovery* turns the surviving servers into
+a working cluster after a majority has been lost. A *successor* is a new cluster that restores this cluster's backups.
 """
 
 from __future__ import annotations
@@ -17,16 +21,16 @@ if TYPE_CHECKING:
 
 
 class Actors(Protocol):
-    """What operators see of the actor system; `actors.runtime.system.System` has it."""
+    """What operators see of the actor system. `actors.runtime.system.System` implements it."""
 
     def actors(self) -> list[dict[str, Any]]:
-        """One row an actor: name, incarnation, state, restarts, mailbox, handled, last_error and more."""
+        """A row for each actor: name, incarnation, state, restarts, mailbox, handled, last_error and more."""
 
     def tree(self) -> Any:
         """The supervision tree, nested."""
 
     def mailboxes(self) -> list[dict[str, Any]]:
-        """One row a mailbox: depth, limit, refused and more."""
+        """A row for each mailbox: depth, limit, refused and more."""
 
     def dead_letters(self) -> Any:
         """Messages that could not be delivered: totals and the latest ones."""
@@ -54,11 +58,11 @@ class Faults(Protocol):
         """Drop no more frames."""
 
     def crash(self, name: str) -> None:
-        """Make an actor fail as if its code had raised; unlike a kill it counts towards the restart intensity."""
+        """Make an actor fail as if its code had raised. Unlike a kill, this counts towards the limit of restarts."""
 
 
 class SurvivorInterface(Protocol):
-    """A server's part in a recovery; `actors.server.survivor.Survivor` has it."""
+    """A server's part in a recovery. `actors.server.survivor.Survivor` implements it."""
 
     is_recovering: bool
     """Whether an operator's `recover` is under way."""
@@ -79,13 +83,16 @@ class SurvivorInterface(Protocol):
 
     @property
     def can_auto_recover(self) -> bool:
-        """Whether --auto-recover needs only time and replacements."""
+        """Whether --auto-recover needs no operator, but only time and replacements for the lost servers."""
 
     async def examine(self, timeout_s: float, *, force: bool) -> dict[str, Any]:
-        """What a recovery here would do.  Raises QuorateError if it must not be done."""
+        """Describe what a recovery on this server would do. Raises QuorateError if it must not be done."""
 
     async def recover(self, cluster_id: str, last_index: int, timeout_s: float, *, force: bool) -> None:
-        """Begin it, if the log is still that one.  All actors restart after this returns.  Raises QuorateError."""
+        """Begin a recovery, if the cluster's id and the log's last index are still those that `examine` has reported.
+
+        All actors restart after this returns. Raises QuorateError.
+        """
 
 
 class ServerInterface(Protocol):
@@ -131,7 +138,10 @@ class ServerInterface(Protocol):
         """Seconds since the start of this process."""
 
     def memory_report(self) -> dict[str, int]:
-        """The bytes in use under its memory limit, and that limit; without a limit, this process's bytes and 0."""
+        """The bytes in use under the container's memory limit, and that limit.
+
+        Without a limit, the figures are this process's bytes and 0.
+        """
 
     def container_warnings(self) -> list[str]:
         """What may make its container kill this server."""
@@ -140,11 +150,11 @@ class ServerInterface(Protocol):
         """Counters of the links to other servers."""
 
     def client_host(self, routing_id: bytes) -> str:
-        """The host of a client at the links; "" if it has gone."""
+        """The host from which the client with this ZeroMQ routing id has connected, or "" if it has gone."""
 
     async def leave(self) -> dict[str, Any]:
-        """Hand leadership over, leave Raft, leave gossip; {"left": True, …} when the others have acknowledged it.
+        """Hand leadership over, and leave Raft and gossip. Return {"left": True, …} once the others have acknowledged.
 
-        The process ends with exit code 0 a moment after this returns: late enough for the answer to reach the client
-        that asked.  Raises QuorateError when leaving is not possible now (no quorum), and the server stays.
+        The process ends with exit code 0 a moment later, so that the answer can still reach the client that asked. If
+        the server cannot leave now, for example without a quorum, this raises QuorateError and the server stays.
         """

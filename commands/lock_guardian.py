@@ -1,7 +1,10 @@
 """The guardian: the process between `lock` and its command.  It ends the command and all its descendants.
 
-It is a process of its own because it has to outlive `lock`: when that is killed, the guardian notices, and the
-command ends before another client can get the lock.  It runs this file alone, and imports little else of Quorate.
+It is a process of its own because it has to outlive `lock`. If `lock` is killed, the guardian notices, and ends the
+command before another client can get the lock. If `lock` loses the lock, it sends the guardian SIGTERM.
+
+guarded_command.py runs this file as a script. The guardian has no signal handlers to act for it. Instead, it blocks the
+signals in `HEARD`, and takes them one by one while it waits.
 
 The command stays in the process group of `lock`, so a shell treats them as one job: Ctrl-C and Ctrl-Z reach all of
 them, and the command can read from the terminal.  So the guardian finds the command's processes by descent, not by
@@ -36,15 +39,17 @@ ERRNO_BYTES_MAX: Final = 16
 _KILL_S: Final = 2.0
 """How long to wait for killed processes.  A process of another user cannot be killed."""
 _LOOK_AGAIN_S: Final = 0.05
+"""How often to look for a change that no signal reports, such as the end of a process that is not our child."""
 _LOOK_S: Final = 0.5
-"""How often the clock is read during a wait: the kernel's timeouts stand still while the machine sleeps."""
+"""How often the clock is read during a wait, because the kernel's timeouts stand still while the machine sleeps."""
 
 
 class Guardian:
-    """Runs one command for `lock`, whose process id is `lock`.
+    """Runs one command.
 
-    end_s: how much later than SIGTERM the command and its processes get SIGKILL.  orphan_s: the same if `lock` has
-    died.
+    lock: the process id of `lock`, which is the guardian's parent.
+    end_s: how long the command and its processes have between SIGTERM and SIGKILL.
+    orphan_s: the same time if `lock` has died, because nobody renews its lease then.
     """
 
     def __init__(self, lock: int, end_s: float, orphan_s: float) -> None:
@@ -61,14 +66,17 @@ class Guardian:
         """Finds the command's processes. Its `are_children` says that orphans become this process's children, as on
         Linux.
         """
-        # nohup, and shells for background jobs, have signals ignored, and that stays so.
+        # A signal that was ignored when we started stays ignored. nohup arranges that, and so does a shell for its
+        # background jobs.
         self._heard = {number for number in HEARD if signal.getsignal(number) is not signal.SIG_IGN} | {signal.SIGCHLD}
 
     def run(self, command: list[str], errno_fd: int) -> int:
         """Run the command; returns its exit code, or 128 + N if signal N has killed it.
 
-        When it ends by itself, the processes that it leaves go on: its purpose may be to start a service.  When a
-        signal has killed it, they are ended, or they would go on with its work without the lock.
+        If the command exits by itself, the processes that it leaves behind go on, because it may have started a
+        service. If a signal has killed it, they are ended, or they would go on with its work without the lock.
+
+        errno_fd: a pipe to `lock`, which gets the errno if the command cannot be started.
         """
         signal.pthread_sigmask(signal.SIG_BLOCK, HEARD)
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
@@ -89,10 +97,14 @@ class Guardian:
         stop_signal = stop_signal or _pending(self._heard - {signal.SIGCHLD})
         if stop_signal is not None or self._is_killed:
             self._end(at_once=stop_signal == AT_ONCE)
+        # There is no exit code only if the command has survived even SIGKILL.
         return self._code if self._code is not None else 128 + signal.SIGKILL
 
     def _poll(self) -> int:
-        """Wait for a signal where the kernel does not report the end of `lock`, which counts as SIGTERM."""
+        """Wait for a signal on a system whose kernel does not report the end of `lock`. That end counts as SIGTERM.
+
+        Such a system does not give us the orphans either, so meanwhile we keep noting the command's descendants.
+        """
         looked_at = 0.0
         while os.getppid() == self._lock:
             if got := next_signal(self._heard, _LOOK_AGAIN_S):
@@ -151,7 +163,7 @@ class Guardian:
 def _exec_command(command: list[str], errno_fd: int) -> NoReturn:
     """Run the command in this forked process, with the signal handling from before Python changed it."""
     try:
-        # In case the guardian itself is killed.
+        # If the guardian itself is killed, the kernel kills the command too, where it can.
         signal_at_parents_end(signal.SIGKILL)
         for number in (signal.SIGPIPE, signal.SIGXFSZ):
             signal.signal(number, signal.SIG_DFL)
@@ -173,6 +185,7 @@ def _send(process: int, number: signal.Signals) -> None:
 
 
 def _pending(numbers: set[signal.Signals]) -> int | None:
+    """Take one of these signals if it has arrived, without waiting; None if none has."""
     heard = next_signal(numbers, 0)
     return None if heard is None else heard.number
 

@@ -1,7 +1,7 @@
 """The command `members`: the members as gossip sees them.
 
-Regular expressions are evaluated here, not in the server: a slow one delays nothing but this command.  `--watch` asks
-twice a second, so it misses changes that last shorter.  `event watch` and `members --why` have them all.
+Regular expressions are evaluated here and not in the server, so that a slow one delays only this command. `--watch`
+asks twice a second, so it can miss a change that lasts less long. `event watch` and `members --why` show those too.
 """
 
 from __future__ import annotations
@@ -26,10 +26,12 @@ from transport.util.text import escaped
 
 PERIOD_S: Final = 0.5
 FAILURES_MAX: Final = 10
+"""How many requests in a row may fail before --watch gives up."""
 _SHOWN: Final = ("name", "address", "tags", "role", "incarnation")
 """The fields whose change counts as an update.  Ages and round-trip times change all the time."""
 
 Choose = Callable[[Sequence[Row]], list[Row]]
+"""Picks the members that match --name, --status and --tag."""
 Change = dict[str, Any]
 
 
@@ -171,10 +173,14 @@ def watch(remote: Remote, choose: Choose, view: Callable[[list[Row]], str]) -> N
 
 
 def changes(before: Sequence[Row] | None, after: Sequence[Row]) -> Iterator[Change]:
-    """The members that have changed, with the kind of change under `change`.  before: None at the start.
+    """Yield the members that have changed. before: the previous list, or None at the start.
 
-    present: it was there at the start.  joined, gone: it is now in the choice, or no longer.  status: it has another
-    status than `was`.  updated: its address, tags, role or the like have changed.
+    Each member has the kind of its change under `change`:
+
+    - "present": it was there at the start.
+    - "joined" or "gone": it is new in the list or no longer in it, which may also be because of a filter.
+    - "status": it has a new status, and `was` has the old one.
+    - "updated": one of the fields in _SHOWN has changed.
     """
     known = {row["id"]: row for row in before or ()}
     for row in after:
@@ -203,5 +209,5 @@ def _screen(text: str, size: Any) -> str:
     if len(lines) > size.lines - 1:
         hidden = len(lines) - (size.lines - 2)
         lines = [*lines[: size.lines - 2], f"... and {hidden} more"]
-    # To the upper left corner; each line and the rest of the screen are cleared behind the text.
+    # ESC[H moves to the upper left corner, ESC[K clears the rest of a line, and ESC[J clears the rest of the screen.
     return "\x1b[H" + "".join(f"{line}\x1b[K\n" for line in lines) + "\x1b[J"

@@ -2,7 +2,7 @@
 
 `follow` asks for the entries after a cursor again and again, and the server holds each request until it has news.
 
-A lost connection is made anew, because the server may have changed only its key or restarted only its gateway.
+After a lost connection we connect again, because the server may only have changed its key or restarted its gateway.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ WAIT_S: Final = 10.0
 
 
 class LongPoller:
-    """A connection for many requests to one server."""
+    """A connection for many requests to one server, which connects again if it is cut."""
 
     def __init__(self, remote: Remote) -> None:
         self._remote = remote
@@ -41,7 +41,7 @@ class LongPoller:
 
     def ask(self, op: str, arguments: Mapping[str, Any] | None = None, *, wait_s: float = 0.0) -> Any:
         """The answer to one request, which may wait in the server for `wait_s`.  Raises Unreachable."""
-        # A rotation of the key cuts the connection three times.
+        # A rotation of the key cuts the connection three times, so we allow a few more tries than that.
         for losses in range(5):
             try:
                 return self._client.call(op, arguments, timeout_s=wait_s + self._remote.timeout_s)
@@ -62,9 +62,10 @@ class LongPoller:
 
 
 def follow(remote: Remote, op: str, arguments: Mapping[str, Any], noun: str) -> Iterator[Any]:
-    """The entries of a feed: first those that the server has kept, then new ones.  Raises Unreachable at the end.
+    """Yield the entries of a server's feed, such as its log: first those that it has kept, and then new ones.
 
-    noun: what the entries are called in the message about dropped ones.
+    This never returns, but raises Unreachable when the server is gone. op: the request that reads the feed. noun: what
+    the entries are called in the message about dropped ones, such as "lines".
     """
     cursor = ""
     with LongPoller(remote) as poller:
@@ -102,7 +103,7 @@ def monitor(remote: Remote, log_level: str) -> None:
 
 
 def _line(entry: dict[str, Any]) -> str:
-    """The line as the server writes it, in this machine's time zone: with a date, unless on a terminal."""
+    """A log entry as the server would write it, but in this machine's time zone. On a terminal it has no date."""
     clock = log_time(datetime.fromisoformat(entry["time"]).timestamp(), has_date=not is_terminal())
     text = f"{clock} {entry['level'].upper():<7} {entry['logger']}: {entry['message']}"
     return escaped_lines(f"{text}\n{entry['traceback']}" if "traceback" in entry else text)

@@ -20,7 +20,8 @@ if hasattr(os, "register_at_fork"):
 class NeedsStart:
     """An object that does nothing without `with` or `start()`."""
 
-    # The module's own names may be gone when the interpreter exits.
+    # The arguments keep the dict and the function alive, because the module's own names may be gone when the
+    # interpreter exits.
     def __del__(self, unstarted: dict[int, str] = _unstarted, warn: Callable[..., None] = warn) -> None:
         if warning := unstarted.pop(id(self), ""):
             warn(warning, RuntimeWarning, stacklevel=2)

@@ -21,9 +21,12 @@ SESSION: Final = b"\x01"
 """Commands of a session (transport/protocol.py). As a result: their outcomes."""
 
 OPEN: Final = b"\x02"
-"""The command to open a session. As a result: its id."""
+"""The command to open a session, which is followed by the client's nonce. As a result: the session's id."""
 OWNER_BYTES: Final = 3
-"""From level 3 on, the owner tag of a limited key file may follow the nonce. The session's id then begins with it."""
+"""The length of an *owner tag*, which says that a session belongs to a limited key file.
+
+From level 3 on, such a tag may follow the nonce of OPEN. The session's id then begins with it.
+"""
 
 EXPIRED: Final = b"\x03"
 """A result: the session has expired, and nothing was applied."""
@@ -35,7 +38,7 @@ MANY: Final = b"\x05"
 """Queries that are answered together, with one outcome each."""
 
 RESTORE: Final = b"\x10"
-"""A step of a restore (backup/staging.py), from level 3 on. As a result: why it is refused, or nothing."""
+"""A step of a restore (storage/backup/staging.py), from level 3 on. As a result: why it is refused, or nothing."""
 
 ENVELOPE_BYTES_MAX: Final = 64
 """How many bytes the envelope of a single command may add."""
@@ -55,10 +58,14 @@ def unwrap_queries(envelope: bytes) -> list[bytes]:
 
 
 def is_long_read(envelope: bytes) -> bool:
-    """Whether one of the queries is long, and so may wait until others are answered. A watch never is."""
+    """Whether an envelope has a *long* query, which asks for so many keys that it may be answered after others.
+
+    A watch is never long.
+    """
     if envelope[:1] != MANY:
         return is_long(envelope[1:])
     try:
+        # `asks_much` is a quick search of the bytes, which saves decoding most envelopes.
         return asks_much(envelope) and any(map(is_long, unwrap_queries(envelope)))
     except ValueError:
         return False

@@ -1,7 +1,7 @@
 """The errors of a server's files.  Each message says how to recover.
 
-An error of a command is no exception but a result (kv/store.py): an exception while a committed command is applied
-would hit every server at once.
+A command that fails raises none of these, but has its error as its result (storage/kv/store.py). An exception while a
+committed command is applied would hit every server at once.
 """
 
 from __future__ import annotations
@@ -44,6 +44,7 @@ class CorruptFile(StorageError):  # noqa: N818 - the name says what the user has
 class FileGone(StorageError):  # noqa: N818 - as above
     """A file was removed or replaced while it was open: only the memory still has its content."""
 
+    # The supervisor does not restart an actor that has failed with this error, because it would fail again.
     is_final = True
 
 

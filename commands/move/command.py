@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 
 
 def _urls(text: str) -> list[str]:
+    """The client URLs in a list with commas, without repeats. HOST:PORT alone means http. Raises ValueError."""
     urls = []
     for one in map(str.strip, text.split(",")):
         if "@" in one:
@@ -33,6 +34,7 @@ def _urls(text: str) -> list[str]:
 
 
 def _options_of(side: str) -> list[click.Parameter]:
+    """The options for logging in to one cluster. side: "source" or "target"."""
     variable = environment(f"{side}-password")
     user = (
         f"Log in to the {side} as this user, who needs access to all keys. The command reads the password from "
@@ -113,6 +115,7 @@ def move(follow: bool, replace: bool, renumber: bool, timeout: float, form: str,
     try:
         report = asyncio.run(run())
     except asyncio.CancelledError:
+        # `interrupt` has aborted the move, so we end as any other command does after Ctrl-C.
         raise KeyboardInterrupt from None
     if form == "json":
         say_json(report)

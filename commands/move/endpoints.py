@@ -26,11 +26,14 @@ from transport.errors import QuorateError, UnreachableError
 from transport.frozen_texts import ETCD_ABOUT_USER, ETCD_BUSY, ETCD_NO_GATEWAY, ETCD_NO_METHOD, ETCD_OLD_TOKEN
 
 EVERY_KEY: Final[dict[str, Any]] = {"key": b"\0", "range_end": b"\0"}
+"""etcd's spelling of the range of all keys."""
 SILENCE_S: Final = 3.0
 """How long a server may keep quiet at the first attempt. The time doubles whenever all servers have timed out."""
 RETRY_S: Final = 0.05
 IN_FLIGHT: Final = 32
+"""How many items `for_each` works on at a time."""
 PAGE_BYTES: Final = 4 << 20
+"""The size that `Endpoints.keys` aims at for a page."""
 PAGE_KEYS_MAX: Final = 16_384
 NO_SUCH_METHOD: Final = 12
 """gRPC's code for an unimplemented method. It also stands for any answer that is not in etcd's format."""
@@ -56,6 +59,7 @@ class EtcdRefusedError(QuorateError):
     """A server has refused a request.  why: gRPC's code and etcd's text."""
 
     def __init__(self, side: str, code: int, message: str) -> None:
+        # 7 is gRPC's code for a denied permission.
         needs_user = code in (7, _UNAUTHENTICATED) or ETCD_ABOUT_USER in message
         super().__init__(f"the {side} refuses: {message}" + (f"; check --{side}-user" if needs_user else ""))
         self.code, self.why = code, (code, message)
@@ -75,7 +79,7 @@ class _EtcdLease(Struct):
 
 
 class EtcdResponse(Struct, rename={"ttl_s": "TTL", "granted_s": "grantedTTL"}):
-    """The fields that a move needs, of all of etcd's answers.  Streams wrap theirs in `result` or `error`."""
+    """Any answer of etcd, with just the fields that a move needs. A stream wraps its answers in `result` or `error`."""
 
     header: _Header = _Header()
     kvs: list[EtcdKey] = []
@@ -94,12 +98,12 @@ class EtcdResponse(Struct, rename={"ttl_s": "TTL", "granted_s": "grantedTTL"}):
     message: str = ""
 
 
-# Not strict: numbers come as text.
+# The decoder is not strict, because etcd's JSON has its 64-bit numbers as strings.
 _decode: Final = msgspec.json.Decoder(EtcdResponse, strict=False).decode
 
 
 class Endpoints:
-    """The servers of one cluster.  timeout_s: for how long none of them may serve."""
+    """The servers of one cluster. timeout_s: how long a request is tried before it fails."""
 
     def __init__(self, session: aiohttp.ClientSession, access: ClusterAccess, timeout_s: float) -> None:
         self.cluster_id = 0
@@ -112,11 +116,16 @@ class Endpoints:
         self._signing_in = asyncio.Lock()
 
     async def call(self, path: str, *, silence_s: float = SILENCE_S, **request: Any) -> EtcdResponse:
-        """The answer to /v3/PATH.  Raises EtcdRefusedError, or UnreachableError."""
+        """Send a request to /v3/PATH, and return its answer. After a passing failure, it is sent to the next server.
+
+        silence_s: how long a server may keep quiet at the first attempt.
+
+        Raises EtcdRefusedError for a lasting refusal, and UnreachableError if no server answers in time.
+        """
         side, urls = self._access.side, self._access.urls
         deadline = time.monotonic() + self._timeout_s
         silent_attempts = 0
-        untried = set(urls)
+        untried = set(urls)  # The servers to which no connection has failed yet.
         while True:
             url, token = self._url, self._token
             wait_s = min(silence_s * 2 ** (silent_attempts // len(urls)), self._timeout_s)
@@ -140,7 +149,8 @@ class Endpoints:
             except (aiohttp.ClientError, OSError) as error:
                 why = _reason(error)
                 untried.discard(url)
-            # A cluster that has never answered is a wrong address, and not worth the wait.
+            # If the cluster has never answered, and every connection has failed, the addresses are probably wrong. So
+            # we do not wait for the deadline then.
             if time.monotonic() > deadline or not (untried or self.cluster_id):
                 hint = "the address, the choice of http or https" + (
                     f", and --{side}-cert" if url.startswith("https") else ""
@@ -154,7 +164,8 @@ class Endpoints:
         url, request = self._url, {"create_request": {**EVERY_KEY, "start_revision": after + 1}}
         with suppress(aiohttp.ClientError, OSError):
             async with self._post(url, "watch", request, SILENCE_S) as response:
-                # aiohttp's own lines are limited to less than one large value.
+                # Each line is an answer. We split the lines ourselves, because aiohttp's limit for a line is smaller
+                # than one large value.
                 rest = bytearray()
                 async for chunk in response.content.iter_any():
                     rest += chunk
@@ -162,7 +173,7 @@ class Endpoints:
                         *lines, rest = rest.split(b"\n")
                         for line in filter(None, lines):
                             yield self._answer(url, response.status, line)
-                if response.status != 200:
+                if response.status != 200:  # The body is an error without a newline, which `_answer` raises.
                     self._answer(url, response.status, rest)
 
     async def revision(self) -> int:
@@ -197,11 +208,11 @@ class Endpoints:
             limit = min(limit * PAGE_BYTES // size + 1, limit * 8, PAGE_KEYS_MAX)
 
     async def leases(self) -> set[int]:
-        """The ids of all leases.  An etcd answers from one server's own copy."""
+        """The ids of all leases. etcd answers from one server's own copy, so the list may be a little out of date."""
         return {lease.id for lease in (await self.call("lease/leases")).leases}
 
     async def count_deadlines(self) -> int:
-        """How many keys have a deadline.  etcd has none."""
+        """How many keys have a deadline. Only Quorate has such keys, so for etcd this is 0."""
         try:
             return (await self.call("quorate/deadlines")).count
         except EtcdRefusedError as error:
@@ -214,6 +225,7 @@ class Endpoints:
         return (await self.call("lease/timetolive", ID=lease)).granted_s
 
     async def _sign_in(self, url: str, wait_s: float) -> str:
+        """Return the token for the user. The requests that need one at the same time share a single login."""
         async with self._signing_in:
             if not self._token:
                 user = {"name": self._access.user, "password": self._access.password}
@@ -285,7 +297,7 @@ def _reason(error: Exception) -> str:
 
 
 async def for_each(items: Iterable[T], do: Callable[[T], Awaitable[object]]) -> None:
-    """Do something for each item, for several at a time."""
+    """Await `do` for each item, for up to IN_FLIGHT items at a time. Errors come in an ExceptionGroup."""
     waiting = iter(items)
 
     async def work(first: T) -> None:

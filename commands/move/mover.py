@@ -2,8 +2,8 @@
 
 1. Read the source, and check that it fits and that the target is another cluster, and empty.
 2. Copy in rounds: grant new leases, write the keys that have changed, revoke the leases that have ended.
-3. Once the last step is asked for and the source is quiet, read both clusters anew and compare them.  If the source has
-   changed meanwhile, go on with 2.
+3. In the *last step*, read both clusters anew and compare them. It begins when the source has had no write for QUIET_S,
+   but with --follow only after the operator has pressed Ctrl-C. If the source has changed meanwhile, go on with 2.
 
 Meanwhile, `MoveSource` keeps all keys of the source in memory by a watch, and `MoveTarget` renews the copied leases.
 The key `MARKER` is in the target for as long as the move is unfinished.
@@ -38,7 +38,7 @@ class Mover:
 
     def __init__(self, say: Callable[[str], None], *, follow: bool, replace: bool, renumber: bool = False) -> None:
         self.is_following = follow
-        """The last step begins when this is False."""
+        """Whether to keep copying instead of beginning the last step. command.py clears it at Ctrl-C."""
         self.is_in_step = False
         """Whether the first round has copied all keys, so that only changes are left."""
         self._say = say
@@ -93,6 +93,7 @@ class Mover:
             )
 
     async def _is_one_cluster(self) -> bool:
+        """Whether the URLs of the source and of the target lead to the same cluster."""
         if self._source.endpoints.cluster_id != self._target.endpoints.cluster_id:
             return False
         # Two etcds with the same settings have the same id. So grant a lease at the target, and look for it at the
@@ -130,7 +131,8 @@ class Mover:
         changes, revision = source.take_changes(), source.revision
         if MARKER in source.keys:
             raise QuorateError("another move has begun to write to the source. Wait until that move has finished")
-        # The list of leases may be older or newer than the keys.
+        # The list of leases may be older or newer than the keys. So we add the leases that the changes need. And we
+        # revoke no lease that a key of the source still has, because that would delete the key at the target.
         leases |= {change.lease for change in changes if change.lease}
         if ended := target.leases.keys() - leases:
             ended -= {item.lease for item in source.keys.values()}
@@ -147,7 +149,7 @@ class Mover:
         await self._target.grant(lease, await self._source.endpoints.granted_s(lease) or _TEMPORARY_LEASE_S)
 
     async def _finish(self, revision: int) -> dict[str, Any] | None:
-        """The last step.  Returns None unless the source stays at this revision."""
+        """Do the last step, and return its report. Returns None if the source has moved on from this revision."""
         source, target = self._source, self._target
         await source.read()
         await self._round()

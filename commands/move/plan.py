@@ -19,7 +19,7 @@ from storage.kv.messages.protocol import KEY_BYTES_MAX, TXN_OPS_MAX
 from transport.util.text import shortened
 
 BATCH_BYTES_MAX: Final = 256 << 10
-"""A larger key is a batch by itself."""
+"""The most bytes of keys and values in a batch. A single key with a larger value is a batch by itself."""
 
 
 class EtcdKey(Struct, frozen=True, gc=False):
@@ -51,12 +51,14 @@ def batches(keys: Iterable[EtcdKey], count_max: int) -> Iterator[list[EtcdKey]]:
 def replay(
     copied: Mapping[bytes, EtcdKey], changes: Iterable[EtcdKey], revision: int
 ) -> Iterator[tuple[int, list[EtcdKey]]]:
-    """Transactions that make the changes up to `revision` in an etcd, in order, each with the revision it should get.
+    """Yield the transactions that make these changes in an etcd, in order, each with the revision that it should get.
 
-    A key that was changed after its creation is put twice: lock queues go by the order of creation. For example, a key
-    that was created at revision 5 and changed at 9 is put without a value at 5, and with its value at 9.
+    A key that was changed after its creation is put twice, because the queue of a lock goes by the order of creation.
+    For example, a key that was created at revision 5 and changed at 9 is put without a value at 5, and with its value
+    at 9.
 
     copied: the keys that the etcd has already.
+    revision: the source's revision. A deleted key is deleted at this one, because its change has no revision.
     """
     writes: dict[int, list[EtcdKey]] = defaultdict(list)
     for new in changes:
@@ -72,7 +74,7 @@ def replay(
                 writes[new.create_revision].append(EtcdKey(new.key, version=1))
         writes[new.mod_revision].append(new)
     for at in sorted(writes):
-        # The target's marker takes one operation.
+        # Each transaction also puts the key that marks an unfinished move (target.py), which takes one operation.
         for batch in batches(writes[at], TXN_OPS_MAX - 1):
             yield at, batch
 
@@ -89,7 +91,11 @@ def misfits(keys: Iterable[EtcdKey], value_bytes_max: int) -> Iterator[str]:
 def differences(
     source: Mapping[bytes, EtcdKey], target: Mapping[bytes, EtcdKey], *, may_fall: bool = False
 ) -> Iterator[str]:
-    """Where a copy differs: in keys, values, leases, or revisions that are lower or in another order."""
+    """Yield a text for each way in which a copy differs from its source: in its keys, values, leases or revisions.
+
+    The copy's revisions may be higher than the source's, but must have the same order. With `may_fall`, which is for
+    --renumber, they may also be lower.
+    """
     if source == target:
         return
     for key in sorted(target.keys() - source.keys()):
@@ -117,7 +123,7 @@ def differences(
 
 
 def has_same_revisions(source: Mapping[bytes, EtcdKey], target: Mapping[bytes, EtcdKey]) -> bool:
-    """Whether a true copy has the very revisions of the source, and not only their order."""
+    """Whether a copy without `differences` has the same revisions as its source, and not only the same order."""
     return all(
         (original.create_revision, original.mod_revision) == (target[key].create_revision, target[key].mod_revision)
         for key, original in source.items()

@@ -21,7 +21,11 @@ from transport.util.text import shortened
 def restore_state(
     remote: Remote, file: BinaryIO, checked: BackupReader, *, force: bool, replace: bool, owner: str = ""
 ) -> None:
-    """Make a backup, which `checked` has read to its end, the state of a cluster.  owner: as in `check_cluster`."""
+    """Make the backup in `file` the state of a cluster. checked: a reader that has read the file to its end.
+
+    owner: the id of the cluster that now backs up to the backup's target, or "". That cluster has succeeded the one
+    that made the backup, so it needs no --force.
+    """
     head = checked.head
     with closing(ClusterConnection(remote)) as cluster:
         status = cluster.ask(lambda client: client.call("status"), 0)
@@ -36,7 +40,8 @@ def restore_state(
         if not may_replace:
             _check_empty(cluster, head, status["cluster_id"], replace=replace)
         begin, parts = upload_of_state(file, checked, has_keys=bool(status.get("has_keys")))
-        # Only a subclass of the store has a plan, whose new revisions depend on this machine's clock.
+        # The upload has a `plan` only if the state machine is a subclass of the key-value store. Its revisions after
+        # the restore depend on this machine's clock.
         if begin.plan:
             warn_of_clock(head)
         with cluster.uploading(begin, revision=head.revision, force=force, replace=replace):
@@ -48,6 +53,7 @@ def restore_state(
 
 
 def _check_empty(cluster: ClusterConnection, head: Head, cluster_id: str, *, replace: bool) -> None:
+    """Raise BackupError unless the cluster's state is empty. The message names the option that is missing."""
     if cluster.ask(lambda client: state_page(client, 0, "", of="emptiness")).is_empty:
         return
     if replace:

@@ -16,11 +16,11 @@ from quorate.django.values import plain_message
 from storage.kv.messages.protocol import VALUE_BYTES_MAX
 
 _STORED_BYTES_MAX: Final = VALUE_BYTES_MAX * 3 // 4 - 512
-"""The store has a message in base64, beside the other fields of its operation."""
+"""The largest stored message. The store has it in base64, which takes a third more, beside some other fields."""
 _PLAIN_BYTES_MAX: Final = 3 << 20
-"""No message of 1 MiB as JSON is larger as msgpack."""
+"""We do not try to compress larger msgpack, because such a message is also over 1 MiB as JSON."""
 _COMPRESSED: Final = b"\xc1"
-"""No msgpack begins with this byte."""
+"""The first byte of a compressed message. No msgpack begins with this byte."""
 
 
 def encode(message: dict[str, Any]) -> bytes:

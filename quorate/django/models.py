@@ -9,12 +9,14 @@ class OutboxTask(models.Model):
     """A task that was enqueued inside an SQL transaction, and may not have reached the store yet."""
 
     id = models.BigAutoField(primary_key=True)
+    # The random part of the task's id. The whole id is TOKEN-QUEUE_NAME.
     token = models.CharField(max_length=24, unique=True)
     backend = models.TextField()
     queue_name = models.TextField()
     path = models.TextField()
     arguments_json = models.TextField()
-    # The times are in ISO format, because a DateTimeField would depend on USE_TZ and on the database.
+    # The times are in ISO format, because a DateTimeField would depend on USE_TZ and on the database. `run_after` is ""
+    # for a task that may run at once.
     run_after = models.TextField()
     enqueued_at = models.TextField()
 

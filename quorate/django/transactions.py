@@ -15,6 +15,7 @@ from django.db.transaction import TransactionManagementError
 def open_transaction() -> Any:
     """The connection with the calling thread's transaction, or None outside a transaction. This sends no SQL."""
     used = {connection.alias: connection for connection in connections.all(initialized_only=True)}
+    # With autocommit off, 'default' counts as open even if this thread has not used it yet (see `_is_open`).
     if not connections.settings[DEFAULT_DB_ALIAS]["AUTOCOMMIT"]:
         used[DEFAULT_DB_ALIAS] = connections[DEFAULT_DB_ALIAS]
     opened = [alias for alias, connection in used.items() if _is_open(connection)]
@@ -35,10 +36,12 @@ def runs_commit_hooks(connection: Any) -> bool:
 
 
 def _is_open(connection: Any) -> bool:
+    """Whether a connection is in a transaction that a new task should wait for."""
     if connection.in_atomic_block:
         # A TestCase never commits, so its tasks would never run.
         return not any(block._from_testcase for block in connection.atomic_blocks)
     if connection.connection is None:
-        # With autocommit off, the task may be the transaction's first write. But nobody commits an unused database.
+        # It has not connected yet. With autocommit off, the task may be the first write of a transaction. We assume
+        # that only for 'default', because nobody would commit another database that is not used.
         return connection.alias == DEFAULT_DB_ALIAS and not connection.settings_dict["AUTOCOMMIT"]
     return not connection.autocommit

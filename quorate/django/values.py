@@ -28,7 +28,7 @@ def _plain(value: object, label: str, *, is_json: bool) -> object:
         return value
     match value:
         case str():
-            return str.__str__(value)
+            return str.__str__(value)  # `str(value)` would call the subclass's own `__str__`.
         case int():
             return int(value)
         case float():
@@ -36,7 +36,8 @@ def _plain(value: object, label: str, *, is_json: bool) -> object:
         case list() | tuple():  # A tuple stays one here, because it may be the key of a dict.
             items = [_plain(item, label, is_json=is_json) for item in value]
             return items if isinstance(value, list) else tuple(items)
-        case Mapping() if type(value) is dict or value == dict(value.items()):  # A QueryDict hides some of its values.
+        # The comparison refuses a mapping such as a QueryDict, whose `items()` gives only the last value of each key.
+        case Mapping() if type(value) is dict or value == dict(value.items()):
             return {_key(key, label, is_json): _plain(item, label, is_json=is_json) for key, item in value.items()}
         case bytes() | bytearray() | memoryview() if not is_json:
             return bytes(value)

@@ -1,7 +1,7 @@
 """The key of an application that has a server on its host.
 
-A server keeps the keys of a rotation in its data directory, and goes on with them though its key file or variable is
-old.  The application reads them there, so it works for as long as its server does.
+After a rotation, a server keeps the new key in its data directory, and uses it even if its key file or variable still
+has the old key. The application reads the new key from there too, so it works for as long as its server does.
 
 `RotatingKey` holds the key that a client uses, and calls `successor` when a server refuses it. Its own `successor` only
 reads the key file again. A key that `can_serve` is the cluster's key, as opposed to a client's key.

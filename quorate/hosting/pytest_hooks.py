@@ -24,7 +24,10 @@ class _Store(Protocol):
 
 
 class _Hooks:
+    """The plugin. Its hooks do nothing until isolation.py sets `store`."""
+
     is_running = False
+    """Whether the hooks are registered with a run of pytest that has not ended."""
     store: _Store | None = None
 
     def join(self) -> bool:

@@ -1,7 +1,8 @@
-"""Whether the server of a failed application should stay, since its cluster is coming back from the backup target.
+"""Decides whether the server of a failed application should keep running, because its cluster is being restored.
 
-An application that reads at its start fails before the ownership lease is free and the restore is done.  If its server
-ended with it, each start would begin that wait anew, for ever.  The target is asked only after such a failure.
+A new cluster has to wait until the old cluster's ownership lease is free, and then restores the backup. An application
+that reads at its start fails during that wait. If its server ended with it, each start would begin the wait anew, and
+the restore would never happen. server.py calls `look` only after the application has failed.
 
 `look` asks the actor `mark`, which deals with the ownership lease, for a *dry run*. That says what would happen if this
 server tried to take the target over: `is_returning` if it would lead to a restore, and `is_refused` if it cannot.
@@ -21,9 +22,15 @@ from actors.server.node import Node
 
 _ANSWER_S: Final = 8.0
 _DOUBT_S: Final = 30.0
-"""A restore counts as under way for so long without evidence: the target fails, or the server catches up."""
+"""How long a restore still counts as under way after the last evidence of it.
+
+There is no evidence while the target fails, or while the server catches up.
+"""
 _FRESH_S: Final = 10.0
-"""An application may take so long to end after a call that has failed just before the server was ready."""
+"""How long the answer is "back" after the server has become ready.
+
+An application may take that long to end after a call that has failed just before then.
+"""
 
 
 class RestoreWatch:
@@ -36,6 +43,7 @@ class RestoreWatch:
         self._returning_at = -inf
         """When there was last evidence of a restore; minus infinity if there has been none."""
         self._owner_version: str | None = None
+        """The version of the ownership lease that we saw last; None until we have seen one."""
         self._owner_changes = 0
         """How often we have seen the ownership lease at the target change, which its owner does to renew it."""
 

@@ -1,4 +1,4 @@
-"""The long lists of a snapshot from level 8 on (snapshot.py).
+"""Writes and reads the long lists in a snapshot, such as that of the leases, from level 8 on (snapshot.py).
 
 A list is a series of small frames that ends with an empty one. As a single frame, the keys of all leases would be
 copied several times while a server writes or loads them. Where a frame ends follows from the items alone, because
@@ -25,7 +25,7 @@ _KEYS_PER_ROW: Final = 64
 
 
 def list_pieces(items: Iterable[object]) -> Iterator[bytes | None]:
-    """The frames of a list, each made when it is taken."""
+    """Yield the frames of a list. Each is made only when it is taken, and None (END_CHUNK) asks for a pause."""
     some: list[Raw] = []
     size = 0
     for encoded in map(encode, items):
@@ -49,5 +49,5 @@ def read_list(stream: ChunkStream, decode: Decode[list[T]]) -> Iterator[T]:
 def short_rows(rows: Iterable[LeaseRow]) -> Iterator[LeaseRow]:
     """The same leases, with several rows for a lease that has many keys, so that no item outgrows a frame."""
     for lease, ttl_ms, ends_ms, keys in rows:
-        for first in range(0, len(keys) or 1, _KEYS_PER_ROW):
+        for first in range(0, len(keys) or 1, _KEYS_PER_ROW):  # A lease without keys still needs a row.
             yield lease, ttl_ms, ends_ms, keys[first : first + _KEYS_PER_ROW]

@@ -3,9 +3,9 @@
 That server is only a short cut. After it has failed a request, calls go to the leader until it answers a *probe*, for
 which no caller waits. So a server that is dead, paused or cut off delays only the calls that were already sent.
 
-There are three routes to the server: own_reads.py, stale_reads.py and the Unix socket of local_route.py. Each has
-its own `CircuitBreaker`, because the routes fail separately. For example, a
-client that cannot open the local socket can still read through the port, and stale reads still work without a leader.
+There are three routes to the server: own_reads.py, stale_reads.py and the Unix socket of local_route.py. Each has its
+own `CircuitBreaker`, because the routes fail separately. For example, a client that cannot open the local socket can
+still read through the port, and stale reads still work without a leader.
 """
 
 from math import inf
@@ -24,7 +24,11 @@ CALLERS_FAULTS: Final = (Code.REFUSED, Code.SESSION_EXPIRED)
 
 
 def choose_own_server(servers: KnownServers, current: str) -> tuple[str, ClientLink | None]:
-    """Return the address for local reads through the port, and the connection whose server's local socket is used."""
+    """Choose among the servers on this host. current: the address that was chosen last, which is preferred to others.
+
+    Returns the address for reads through the port, or "" if they should take the usual way. It also returns the link to
+    the server whose local socket is to be used, or None if this host has no server.
+    """
     here = {link.address: link for link in servers.on_this_host()}
     first = next(iter(here), "")
     if not servers.followers:
@@ -39,6 +43,7 @@ class CircuitBreaker:
 
     def __init__(self, *, is_usable: bool = True, probe_at: float = 0.0) -> None:
         self.is_usable, self.probe_at = is_usable, probe_at
+        """Whether calls may take the route, and when the next probe is due while they may not."""
 
     def worked(self) -> None:
         """Use the route, because the server has answered."""

@@ -1,8 +1,8 @@
 """A client's key, and where to find the next one after a rotation.
 
 A client keeps its key until a server refuses it.  Then it tries what its file holds now, and keeps that once a server
-has accepted it.  So a file that is replaced too early, half written or wrong does no harm.  No key is ever asked of a
-server: the holder of a lost file would get it too.
+has accepted it.  So a file that is replaced too early, half written or wrong does no harm.  A client never asks a
+server for the new key, because somebody who has stolen the old file would then get it too.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class RotatingKey:
         return refused
 
     def as_argument(self) -> ClusterKey:
-        """This object as the `key` of a client, whose public signature does not name it."""
+        """This object, typed so that you can pass it as a client's `key`. The public signatures hide this class."""
         return cast("ClusterKey", self)
 
 

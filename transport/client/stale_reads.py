@@ -1,6 +1,7 @@
 """Sends stale reads to the server on the client's own host, while own_server.py allows that.
 
-If that server refuses a read, answers late or has an old copy, the read goes through requests.py instead.
+If that server refuses a read, answers late or has an old copy, the read takes the *usual way* instead,
+which means that it is added to the client's `PendingCalls` (requests.py).
 
 A circuit breaker then keeps further reads away from that server. Now and then, a read is sent to it as well as the
 usual way. That copy is a *probe*, and a good answer to it brings the server back into use.
@@ -25,6 +26,8 @@ OLD_S: Final = 1.5
 
 
 class _SentStaleReads(NamedTuple):
+    """The reads of one request to the own server. due: when we stop waiting for the answer."""
+
     calls: list[Call]
     is_probe: bool
     """Whether the calls have taken the usual way too."""
@@ -38,7 +41,9 @@ class StaleReads:
         self._calls = calls
         self._address = ""
         self._waiting: list[Call] = []
+        """The reads that have come while a request is under way."""
         self.asked: dict[int, _SentStaleReads] = {}
+        """The requests that await an answer, by their ids. The client passes responses with these ids to `answered`."""
         self._breaker = CircuitBreaker()
 
     def begin(self, now: float, call: Call, address: str) -> bool:
@@ -56,6 +61,8 @@ class StaleReads:
     def answered(self, now: float, response: Response) -> None:
         """Take the answer to a request in `asked`."""
         calls, is_probe, _ = self.asked.pop(response.id)
+        # A read gets its result here only if its value is a `Stale`, which is an answer with the age of the copy. Any
+        # other read is sent again the usual way. `is_fit` says whether the server should stay in use.
         values: Any = [None] * len(calls)
         if response.code == Code.OK:
             with suppress(WireError, ValueError):
@@ -74,7 +81,7 @@ class StaleReads:
         self._go_on(now)
 
     def expire(self, now: float) -> None:
-        """Leave out a server that is overdue."""
+        """If an answer is overdue, stop using the server, and have all reads take the usual way."""
         if any(asked.due <= now for asked in self.asked.values()):
             self._breaker.timed_out(now)
             self.hand_over()
@@ -104,7 +111,8 @@ class StaleReads:
             self.hand_over()
 
     def _ask(self, now: float, calls: list[Call]) -> bool:
-        # Most of a short timeout is left for another server.
+        """Send reads that are not a probe. Returns False if they could not be sent."""
+        # We wait for at most a quarter of a call's remaining time, so that it can still try another server.
         patience_s = min(PATIENCE_S, (min(call.deadline for call in calls) - now) / 4)
         return self._send(_SentStaleReads(calls, is_probe=False, due=now + patience_s))
 

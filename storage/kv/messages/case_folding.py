@@ -23,7 +23,11 @@ A77E,A786,2,A77F A790,A792,2,A791 A796,A7A8,2,A797 A7B4,A7C2,2,A7B5 A7C7,A7C9,2,
 FF21,FF3A,1,FF41 10400,10427,1,10428 104B0,104D3,1,104D8 10570,1057A,1,10597 1057C,1058A,1,105A3 1058C,10592,1,105B3
 10594,10595,1,105BB 10C80,10CB2,1,10CC0 10D50,10D65,1,10D70 118A0,118BF,1,118C0 16E40,16E5F,1,16E60 1E900,1E921,1,1E922
 """
-"""Letters that all move by one distance: the first, the last, the step between them, and what the first folds to."""
+"""Runs of letters that all move by the same distance, as code points in hex.
+
+Each run has its first letter, its last letter, the step between its letters, and what the first letter folds to. For
+example, 41,5A,1,61 folds A to Z into a to z.
+"""
 _OTHERS: Final = """
 B5:3BC DF:73,73 130:69,307 149:2BC,6E 178:FF 17F:73 181:253 186:254 187:188 18B:18C 18E:1DD 18F:259 190:25B 191:192
 193:260 194:263 196:269 197:268 198:199 19C:26F 19D:272 19F:275 1A6:280 1A7:1A8 1A9:283 1AC:1AD 1AE:288 1AF:1B0 1B7:292
@@ -47,7 +51,7 @@ A78B:A78C A78D:265 A7AA:266 A7AB:25C A7AC:261 A7AD:26C A7AE:26A A7B0:29E A7B1:28
 A7C6:1D8E A7CB:264 A7CC:A7CD A7D0:A7D1 A7DC:19B A7F5:A7F6 FB00:66,66 FB01:66,69 FB02:66,6C FB03:66,66,69 FB04:66,66,6C
 FB05:73,74 FB06:73,74 FB13:574,576 FB14:574,565 FB15:574,56B FB16:57E,576 FB17:574,56D
 """
-"""A letter, and the letters that it folds to."""
+"""The other letters, each with the letters that it folds to. For example, DF:73,73 folds "ß" into "ss"."""
 
 
 def fold(text: str) -> str:

@@ -26,7 +26,7 @@ class ClaimOutcome(Struct, array_like=True, frozen=True, forbid_unknown_fields=T
     """The claim's name. "give_back" also takes a token alone, because the answer with the name may never have come."""
     how: Literal["done", "give_back", "retry", "set_aside"]
     delay_ms: int = 0
-    """For "retry", and from level 8 on also for "give_back"."""
+    """How long the item waits before it is ready again. It applies to "retry", and from level 8 on to "give_back"."""
     error: str = ""
     """Why the item is dead-lettered, which is what "set_aside" does."""
 
@@ -59,6 +59,6 @@ class Claimed(Struct, tag="claimed", array_like=True, frozen=True):
     items: dict[str, tuple[str, bytes]]
     """The name of the claim and the item, for each token that has got one."""
     lost: list[str]
-    """The claims to end or renew that did not hold any more."""
+    """The claims that were to be ended or renewed, but no longer existed."""
     drained: list[str]
     """The queues that have no ready item left."""

@@ -14,7 +14,7 @@ from storage.kv.messages.protocol import Put, PutMany
 from transport.util.decoding import UNDECODABLE, prefix_of
 
 DEPTH_MAX: Final = 512
-"""The deepest transaction that etcd allows has under 400 levels. Each level takes at least one byte."""
+"""The most levels of arrays and maps. The deepest transaction that etcd allows has under 400."""
 
 FLAT: Final = (prefix_of(Put, omitted=1), prefix_of(Put), prefix_of(PutMany), prefix_of(PutRequest))
 """The byte prefixes of puts without unknown fields, in which nothing can be nested."""
@@ -24,7 +24,10 @@ _NO_CONTAINERS: Final = bytes(byte for byte in range(256) if not (0x80 <= byte <
 
 
 def may_be_too_deep(command: bytes) -> bool:
-    """Whether a command has more than DEPTH_MAX levels, or could have and is malformed. All servers agree on that."""
+    """Whether a command has more than DEPTH_MAX levels. All servers get the same answer.
+
+    It is also True for a command that cannot be decoded, and that has enough bytes of arrays and maps to be too deep.
+    """
     # Each level begins with a byte of an array or a map, so a command with few such bytes needs no decoding.
     if command.startswith(FLAT) or len(command.translate(None, _NO_CONTAINERS)) <= DEPTH_MAX:
         return False

@@ -34,7 +34,10 @@ F900-FA6D FA70-FAD9 FB00-FB06 FB13-FB17 FB1D-FB36 FB38-FB3C FB3E-FB3E FB40-FB41 
 """
 """Ranges in which Unicode 14.0 has assigned every character. They include all that it normalizes or folds."""
 _MARKS_IN_A_ROW: Final = 30
-"""Further marks stay as they are, because sorting them takes quadratic time. No language needs so many."""
+"""How many combining marks in a row, such as accents, are normalized.
+
+Further marks stay as they are, because sorting them takes quadratic time. No language needs so many.
+"""
 
 
 def fold_and_compose(text: str) -> str:

@@ -16,14 +16,18 @@ DIGITS: Final = 20
 INT_END: Final[int] = 10**DIGITS
 SEPARATOR: Final = "#"
 _ESCAPED: Final = re.compile("[\0-%]")
-"""In a tuple's parts.  Every character that remains sorts after the separator."""
+"""The characters that are escaped in a tuple's parts, which are all up to "%".
+
+Every character that remains sorts after the separator, so ("a", "z") sorts before ("ab", "a"), as it does in Python.
+"""
 
 
 def str_text(key: str) -> str:
     """The text of a str.  Raises ValueError for a lone surrogate."""
     if not key.isascii():
         key.encode()
-    # The store would read U+FFFD and "x80" as one byte (keys.py), which sorts elsewhere.
+    # In the text of a key, U+FFFD followed by "x80" stands for the single byte 0x80 (keys.py), which would sort
+    # elsewhere. The "!" keeps a real U+FFFD from being read like that.
     return key.replace("\ufffd", "\ufffd!")
 
 

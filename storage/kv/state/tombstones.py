@@ -3,8 +3,9 @@
 A put leaves its revision in its key's record, but a removal leaves nothing. With records and tombstones together, a
 server can tell that a watch has missed nothing, however much was written to other keys.
 
-Their number is bounded: the closest ones are joined. So they may claim a removal that never was, but never hide one.
-For example, the removals of "a1" at revision 5 and of "a9" at revision 7 may become the one row ("a1", "a9", 7).
+The number of tombstones is limited, so the closest ones are joined. They may therefore report a removal that never
+happened, but never hide one. For example, the removals of "a1" at revision 5 and of "a9" at revision 7 may become the
+one row ("a1", "a9", 7).
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ _KEY_BYTES: Final = 128
 """Longer keys are told apart by their beginning alone."""
 
 _Row = tuple[bytes, bytes, int]
-"""The first and the last key, and the latest revision that removed one of them or one between."""
+"""A tombstone: the first and the last key of a range, and the latest revision that removed a key in that range."""
 
 
 class Tombstones(Struct, array_like=True, frozen=True):
@@ -55,7 +56,10 @@ class Tombstones(Struct, array_like=True, frozen=True):
 
 
 def _joined(rows: list[_Row]) -> list[_Row]:
-    """Merge the rows to half the limit, keeping the gaps where neighbours share the shortest prefix."""
+    """Join neighbouring rows until about half of TOMBSTONES_MAX are left.
+
+    The rows stay apart where their keys share the shortest prefix, so that unrelated keys are joined last.
+    """
     width = max(len(row[0]) for row in rows)
     numbers = [int.from_bytes(row[0].ljust(width, b"\0")) for row in rows]
     # The earlier two keys differ, the more bits their XOR has.

@@ -4,8 +4,9 @@ A client sends the revision of its cache along with a fetch, and the answer list
 example, if the cache is at revision 40 and the store at 43, the client drops the keys that revisions 41 to 43 have
 written. The rest of its cache is then valid at revision 43.
 
-The history has every change of a record. But overdue keys and large deletes hide records before they remove them, so
-while there are any, clients may cache nothing. Between two revisions without them, the history is the whole difference.
+The list comes from the server's history, which has every change of a key. But a key can vanish from reads before that
+change is made: when its deadline has passed (`overdue_ms`), or when a large delete has yet to reach it (`sweeps`). So
+clients may cache nothing while there are such keys.
 
 Each history has a random id, which the client sends back. Another id means another server or a restart, whose revisions
 this history cannot vouch for. The history reaches back to its `floor`.

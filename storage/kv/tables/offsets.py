@@ -1,4 +1,7 @@
-"""Skips rows by counting them, in a state that no single map holds: at an earlier revision, or beside overdue keys.
+"""Finds where a page begins if a query skips the first `offset` rows of a range.
+
+The store's sorted map can skip rows by itself. That is not enough for a read at an earlier revision, or for a view that
+hides the keys whose deadline has passed (`Unexpired`), because no map holds exactly those rows.
 
 The present map gives an estimate of where the page begins, and one exact count tells how far off that estimate is. Only
 the difference is walked, so the work depends on the changes since the revision, and not on the offset.
@@ -26,7 +29,10 @@ def skip(view: View, span: Span, offset: int, *, reverse: bool) -> Span:
 def skip_near(
     similar: View, count: Callable[[bytes, bytes], int], pairs: Pairs, span: Span, offset: int, *, reverse: bool
 ) -> Span:
-    """Skip rows in the state that `count` and `pairs` show. The view `similar` differs little from that state."""
+    """What is left of a range after its first `offset` rows, in the state that `count` and `pairs` show.
+
+    similar: a view that differs little from that state, and so gives the estimate.
+    """
     start, end = span
     if start >= end:
         return span

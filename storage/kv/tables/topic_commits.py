@@ -16,9 +16,10 @@ from storage.kv.state.records import value_of
 
 
 def with_messages_as_rows(keys: Keyspace, commit: TopicCommit) -> KeyedCommit:
-    """A commit that writes the same as this commit would in the store's present state."""
+    """Turn a commit's messages into ordinary writes, with the keys that follow each topic's last id in the store."""
     writes, expiries, last_ids = commit.writes.copy(), commit.expiries.copy(), dict[str, str]()
-    # This many messages and their last id are already too many rows, so the store will refuse the result.
+    # The slice limits the work for an oversized commit. It loses no message, because that many messages and their last
+    # id are already too many rows, so the store will refuse the result.
     for topic, keep_ms, value in commit.messages[:ROWS_WRITTEN_MAX]:
         if not (previous := last_ids.get(topic)):
             record = keys.record(key_bytes(last_id_key(topic)))
@@ -28,5 +29,6 @@ def with_messages_as_rows(keys: Keyspace, commit: TopicCommit) -> KeyedCommit:
         last_ids[topic] = id_after(previous, commit.stamp)
     for topic, last_id in last_ids.items():
         writes[last_id_key(topic)] = last_id.encode()
+    # `TopicCommit` is a subclass of `KeyedCommit`, so the fields that it inherits come first.
     inherited = astuple(commit)[: len(KeyedCommit.__struct_fields__)]
     return replace(KeyedCommit(*inherited), writes=writes, expiries=expiries)

@@ -14,14 +14,17 @@ class Identity:
 
     id: 64 random bits in hexadecimal digits, the same after a restart.
     address: the advertised `HOST:PORT`.
-    boot: how often this server was started on its data directory, which tells frames of two runs apart.
-    cluster_id: "" until a member of the cluster has answered this server.  It is set once and never replaced, since two
+    boot: how often this server was started on its data directory, which tells the messages of two runs apart.
+    tags: the tags that were given at this start. Gossip has the present ones.
+    cluster_id: "" until this server has joined or founded a cluster.  It is set once and never replaced, since two
         clusters never merge.
     app: the name of the state machine (actors/app.py), the same on all servers of a cluster.
-    level: the cluster's (storage/levels.py), as Raft last knew it; 0 until this server has heard of a cluster.
-    is_sealed: whether the cluster is sealed for its final backup, as Raft last knew it (actors/backups/final.py).
+    level: the cluster's level, which says which features and formats it uses (storage/levels.py), as Raft last knew it.
+        It is 0 until this server has heard of a cluster.
+    is_sealed: whether the cluster has stopped taking writes for its final backup, as Raft last knew it
+        (actors/backups/final.py).
     is_ending: whether this server has begun a stop that may lead to a final backup.
-    cluster_name: as gossip knows it, given, stored or learned; "" for none.
+    cluster_name: the name from --cluster-name, or else the one that gossip has stored or learned. It is "" for none.
     time_of_day: tells the cluster's time in seconds since 1970, by which backups and shipped changes are dated.
     memory: reads the memory, so that Raft and the node's warnings share their readings.
     """

@@ -4,8 +4,8 @@
 term to the next multiple of `TERMS` or beyond. So clusters with the same second half have one *origin*, and `term //
 TERMS` counts a cluster's recoveries.
 
-Gossip needs this, and so do clients that read the ownership lease. So this file imports nothing of the project, unlike
-actors/raft/recovery.py.
+Gossip needs this, and so do clients that look up which cluster owns a backup target. They should not have to load Raft,
+so these functions are not in actors/raft/recovery.py, and this file imports nothing of the project.
 """
 
 from typing import Final
@@ -17,7 +17,7 @@ _OWN_CHARS: Final = 8
 
 
 def with_origin(cluster_id: str, parent_id: str) -> str:
-    """A new id that shows from which cluster it was recovered."""
+    """The id of a recovered cluster: the first half of a new `cluster_id`, and the second half of the old cluster's."""
     return cluster_id[:_OWN_CHARS] + parent_id[_OWN_CHARS:]
 
 

@@ -3,6 +3,9 @@
 With --backup-to, a cluster must not serve beside a successor that was restored from its backups. `mark` checks the
 ownership lease for that, and its *verdict* says until when this server may serve. A verdict has to be renewed, so the
 server stops serving if `mark` hangs.
+
+The *ownership lease* is a record in the backup target that says which cluster may use the target. A *deployment* is the
+servers that an operator means to be one cluster. A *recovery* makes a new cluster of the survivors of a lost majority.
 """
 
 from math import inf
@@ -19,8 +22,9 @@ Orphaned = Literal["", "free", "taken", "recovered"]
 class Succession(Struct, frozen=True):
     """Which clusters a cluster has replaced, as its ownership lease said.
 
-    Servers of two clusters tell each other when they meet, and gossip passes it to `mark`. A follower asks its leader
-    with it, and gets an `OwnershipStatus`.
+    Servers of two clusters exchange this message when they meet. Gossip passes it to `mark`, which decides whether this
+    server's cluster is among the replaced ones. A follower's `mark` forwards it to the leader's, and gets an
+    `OwnershipStatus` as the answer.
     """
 
     cluster_id: str
@@ -32,14 +36,16 @@ class Succession(Struct, frozen=True):
     peers: tuple[str, ...]
     """The DNS names by which its servers find each other."""
     previous_owners: dict[str, int | None]
-    """The latest of `OwnershipLease.previous_owners`."""
+    """The ids of the latest clusters that owned the target before, oldest first. Each has the revision of its data that
+    was restored, or None if that is not known."""
 
 
 @message("mark.verdict", urgent=True, owed=True)
 class OwnershipVerdict(Struct, frozen=True):
     """Whether the backup target lets this server serve.  An actor begins with the default, which says no.
 
-    valid_until: by `boot_now`.  The receiver reads the clock itself, so a late or missing verdict prolongs nothing.
+    valid_until: the deadline, by the clock `boot_now`, which keeps running while the machine sleeps.  The receiver
+        reads that clock itself, so a late or missing verdict prolongs nothing.
     why_replaced: a line about the successor to which this cluster yields, or "".
     orphaned: why this server's cluster is over.  "free": nobody holds the ownership lease.  "taken": another cluster
         of this deployment does.  Both are said only of a server without data.  "recovered": the owner was recovered

@@ -1,4 +1,9 @@
-"""The command `actors`: look at the actors of a running server, and restart one."""
+"""The command `actors`: look at the actors of a running server, and restart one.
+
+An *incarnation* is one run of an actor, and its number rises with each restart. `remote_command` adds the options for
+reaching a server, and passes the command a `Remote`. That asks the server for an operation, and shows the answer as
+JSON or as the text that a view makes of it.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +17,7 @@ from transport.util.text import shortened
 
 
 def incarnation(text: str) -> str:
-    """NAME@INCARNATION, one incarnation of an actor.  Raises ValueError for another text."""
+    """Return the text if it has the form NAME@INCARNATION, and raise ValueError otherwise."""
     name, at, number = text.rpartition("@")
     if not (name and at and number.isascii() and number.isdigit()):
         raise ValueError(f"{shortened(text)} is not NAME@INCARNATION, as 'actors list' shows it")

@@ -21,14 +21,14 @@ if TYPE_CHECKING:
     from actors.gossip.messages import LeaveNoticeAck, LeavePhase
     from actors.gossip.state import LocalMember
 
-# In a large cluster these many random members are told directly, and the rest by gossip.
+# In a large cluster, this many random members are told directly, and the rest by gossip.
 TOLD_MAX = 64
 _INTENTS = {"leaving": Intent.LEAVING, "left": Intent.LEFT, "stay": Intent.JOIN}
 """The intent that each phase announces. A server that stays announces a join again, at a later Lamport time."""
 
 
 class ForceLeaveError(LookupError):
-    """An operator named a member that is not there, or not one that can be declared left; the text says so."""
+    """An operator has named a member that is unknown, or that cannot be declared left. The message says why."""
 
 
 SILENT_AFTER = 3
@@ -42,6 +42,7 @@ class LeaveAnnouncement:
         self._shared = shared
         self._local = local
         self._phase: LeavePhase | None = None
+        """The phase that is being announced, or None between announcements."""
         self._sequence = 0
         self._missing: set[str] = set()
         self._acknowledged: set[str] = set()
@@ -54,7 +55,7 @@ class LeaveAnnouncement:
         self._again_at = inf
 
     def begin(self, now: float, phase: LeavePhase) -> None:
-        """Announce a step. One that is still under way ends with what it has reached."""
+        """Announce a phase. If an earlier one is still under way, it ends now with its own `LeaveDone`."""
         self._end()
         self._local.announce(now, _INTENTS[phase])
         told = self._shared.members.choose(TOLD_MAX, lambda record: record.is_live)

@@ -6,7 +6,8 @@ does not matter in which order records arrive.
 1. The *liveness* has an incarnation number. A record with a higher incarnation replaces everything, including the name,
    address and tags. Within one incarnation, dead overrides suspect, and suspect overrides alive. Only the server itself
    raises its incarnation, which is how it refutes a suspicion (SWIM, 4.2).
-2. The *intent* says whether the server last joined or left, and at which Lamport time. The later intent wins.
+2. The *intent* says whether the server last joined or left, and at which *Lamport time*. That is a counter which each
+   server keeps above all times that it has heard. The later intent wins.
 """
 
 from enum import IntEnum, StrEnum
@@ -53,7 +54,7 @@ class Liveness(IntEnum):
 
 
 class Intent(IntEnum):
-    """What a member, or an operator for it, announced last; JOIN also when it stays after all.
+    """What a member has last announced, or an operator on its behalf. A leave that is called off is a JOIN again.
 
     The numbers are on the wire: only append.
     """
@@ -66,7 +67,7 @@ class Intent(IntEnum):
 
 
 class Accusation(Struct, frozen=True, array_like=True):
-    """One member's report that it suspects another."""
+    """One member's report that it suspects another. `by` is the accuser's id, and `evidence` says what it has seen."""
 
     by: str
     evidence: str
@@ -80,7 +81,7 @@ class Accusation(Struct, frozen=True, array_like=True):
 class MemberRecord(Struct, frozen=True, array_like=True):
     """What is known of one server, in the form it travels in.
 
-    An array-like msgspec Struct: a thousand of these are in one state exchange. Records are immutable and shared.
+    It is encoded as an array without field names, because two members may exchange a thousand records at once.
     """
 
     id: str
@@ -112,6 +113,7 @@ class MemberRecord(Struct, frozen=True, array_like=True):
 
     @property
     def is_live(self) -> bool:
+        """Whether the member is alive, suspect or leaving, as opposed to failed or left."""
         return self.intent < Intent.LEFT and self.liveness is not Liveness.DEAD
 
     @property

@@ -22,11 +22,12 @@ if TYPE_CHECKING:
     from actors.gossip.member import MemberRecord
 
 
-# Up to this many live members a choice looks at each; above, it draws until it has enough (memberlist's kRandomNodes).
+# With up to this many live members, `choose` looks at each of them. With more, it draws members at random until it has
+# enough, like memberlist's kRandomNodes.
 _SMALL = 64
 _DRAWS_PER_CHOICE = 4
 FLICKER_S = 1.0
-"""Gone for less than this, a member keeps its place among those that have its name."""
+"""A member that was gone for less than this keeps its place among those with its name (`holder_of_name`)."""
 
 
 class MemberTable:
@@ -45,7 +46,7 @@ class MemberTable:
         self._holders: dict[str, str] = {own.address: own.id}
         """By address, the id of the last member that was live there."""
         self._names: dict[str, tuple[str, ...]] = {own.name: (own.id,)}
-        """The members of each name, in the order in which they came."""
+        """By name, the ids of the members in the order in which they came. The first live one holds the name."""
         self._order: list[str] = []
         """The ids of the other members, as a list from which `choose` can draw."""
         self._rng = rng
@@ -93,8 +94,8 @@ class MemberTable:
     def holder_of_name(self, name: str) -> MemberRecord | None:
         """The live member that was first seen alive under a name.
 
-        One that was gone for a moment only, as half a cluster may seem to be when a partition heals, is not behind
-        those that came meanwhile.
+        A member that seems dead for only a moment does not lose the name to a server that comes meanwhile. That
+        matters because half a cluster may briefly seem dead while a partition heals.
         """
         records = map(self._records.get, self._names.get(name, ()))
         return next((record for record in records if record is not None and record.is_live), None)
@@ -141,6 +142,7 @@ class MemberTable:
         self._drop_name(record)
 
     def age_s(self, member_id: str, now: float) -> float:
+        """For how long the member has had its present status, or 0 if it is unknown."""
         return max(0.0, now - self._since.get(member_id, now))
 
     def view(self, record: MemberRecord, now: float) -> GossipMember:

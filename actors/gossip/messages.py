@@ -49,7 +49,7 @@ class UserEvent(Struct, frozen=True, array_like=True):
     name: str
     payload: bytes
     coalesce: bool = False
-    """Of several of one name within a moment only the newest matters."""
+    """Whether only the newest event matters if several of this name arrive within a moment."""
 
     @property
     def weight(self) -> int:
@@ -75,7 +75,7 @@ class UserQuery(Struct, frozen=True, array_like=True):
     payload: bytes
     timeout_s: float
     nodes: tuple[str, ...] = ()
-    """Only members of these names or ids; empty: of any."""
+    """Only members with one of these names or ids are asked. If it is empty, any name will do."""
     tags: dict[str, str] = {}
     """Only members whose tags match these patterns."""
     ack: bool = True
@@ -94,7 +94,8 @@ class UserQuery(Struct, frozen=True, array_like=True):
 class QueryReply(Struct, frozen=True):
     """A member's acknowledgement of a query (is_ack), or its answer.
 
-    answering: of an ack: an answer is to follow. error: why there is no answer although one was to follow.
+    An acknowledgement says in `answering` whether an answer will follow. An answer has a `payload`, or else an `error`
+    that says why it has none. `query` is the query's id, and `responder` is the member's id.
     """
 
     query: int
@@ -107,7 +108,7 @@ class QueryReply(Struct, frozen=True):
 
 @message("gossip.query_relay", urgent=True)
 class QueryRelay(Struct, frozen=True):
-    """Hand this on to the member with the id `target`."""
+    """Asks a relay to pass a copy of a reply on to the member that has asked the query, whose id is `target`."""
 
     target: str
     reply: QueryReply
@@ -164,17 +165,22 @@ def _pattern_error(query: UserQuery) -> str:
     return ""
 
 
-# Why a join was refused; words on the wire.
+# The codes in `JoinRefused`. They travel between servers, so their texts must not change.
 OTHER_CLUSTER = "other_cluster"
 NEIGHBOUR = "neighbour"
-"""Another cluster that is meant to exist, and that nobody has to report."""
+"""The refusing server is in an unrelated cluster. Unlike `OTHER_CLUSTER`, that is no problem for an operator."""
 OTHER_NAME = "other_name"
+"""The two servers differ in --cluster-name."""
 OTHER_APP = "other_app"
 NAME_TAKEN = "name_taken"
+"""A live member has the joining server's own name."""
 NOT_READY = "not_ready"
+"""A later attempt may succeed, for example once the refusing server has a cluster itself."""
 MYSELF = "myself"
+"""The `Join` has reached its own sender."""
 ID_TAKEN = "id_taken"
 UNSOUND = "unsound"
+"""The `Join` has an invalid record or cluster name."""
 
 LeavePhase = Literal["leaving", "left", "stay"]
 
@@ -207,7 +213,7 @@ class Ack(Struct, frozen=True, array_like=True):
 
 @message("gossip.nack", urgent=True)
 class Nack(Struct, frozen=True, array_like=True):
-    """A relay lives but had no answer from `target` in time: it is not the prober's own network that fails."""
+    """A relay has had no answer from `target` in time. This shows the prober that its own network works."""
 
     sequence: int
     target: str
@@ -245,9 +251,9 @@ class Gossip(Struct, frozen=True):
 
 @message("gossip.compare", urgent=True)
 class CompareMembers(Struct, frozen=True, array_like=True):
-    """Starts a push/pull.  A member with a different digest sends its full state, and asks for the sender's.
+    """Starts an exchange of all records, which memberlist calls push/pull.
 
-    digest: see MemberTable.whole_digest.
+    `digest` is a hash of all the sender's records. If the receiver's differs, it answers with `Sync`.
     """
 
     digest: int
@@ -255,9 +261,9 @@ class CompareMembers(Struct, frozen=True, array_like=True):
 
 @message("gossip.sync", urgent=True)
 class Sync(Struct, frozen=True):
-    """A part of everything the sender knows. reply: the receiver is asked to answer with all that it knows.
+    """One part of all the records that the sender knows.
 
-    welcome: a further part of what a Joined began.
+    `reply` asks the receiver to answer with all its own records. `welcome` marks those that did not fit into `Joined`.
     """
 
     records: list[MemberRecord] = field(name="claims")
@@ -267,12 +273,16 @@ class Sync(Struct, frozen=True):
 
 @message("gossip.event_sync", urgent=True)
 class EventSync(Struct, frozen=True):
-    """Whether two members have heard the same user events, and those that one of them missed.
+    """One step in which two members, A and B, compare the user events that they have heard.
 
-    step: 0 asks; 1 answers with the sender's events above the asker's floor, if their digest is another one; 2 brings
-    what the answer lacked, or, to an asker that lacks nothing, a later time. digest: of the sender's events above its
-    floor. event_clock, query_clock: Lamport times of the latest user event and query that the sender has heard of,
-    perhaps in a run before this one.
+    The sender ignores all events up to the Lamport time `floor`, and `digest` is a hash of the events that it keeps.
+
+    - In step 0, A asks, and sends no events.
+    - In step 1, B sends its events above A's floor, if their hash differs from A's.
+    - In step 2, A sends the events that B lacks. B uses an empty step 2 if only A's clock is behind.
+
+    `event_clock` and `query_clock` are the Lamport times of the latest user event and query that the sender has heard
+    of, perhaps in an earlier run.
     """
 
     step: int
@@ -300,6 +310,9 @@ class LeaveNoticeAck(Struct, frozen=True):
 
 # --- between servers: joining ---
 
+# *Founders* are empty servers that create a cluster together. A *deployment* is the servers that an operator means to
+# be one cluster. A *successor* is a new cluster that has restored an old cluster's backups, and so has *replaced* it.
+
 
 class SeedAddresses(Struct, frozen=True):
     """Where a member would look for servers of its cluster (same_deployment.py).
@@ -319,12 +332,13 @@ class Join(Struct, frozen=True):
 
     cluster_id: "" for a server that has none yet. nonce: names the attempt. app: what the state machine is called.
     has_met: whether the sender has met other members in this run. If so, a taken name does not keep it out.
-    founders: the addresses at which founders would wait (`FounderCalls.known`).
+    founders: the addresses at which founders would wait, each with the seconds for which it has been out of use.
     leads: where the sender's peers lead, which shows its deployment. It is None if the sender has no cluster.
-    expects: ids of the cluster or the servers that are sought; empty for any. is_asked: a person has asked for it.
-    is_replaced: its cluster has yielded to a successor, so no founder needs to wait for it.
-    is_empty: it has no log, and has heard no leader.
-    succession: the clusters that its cluster has replaced.
+    expects: the ids of the cluster or the servers that the sender is looking for. If it is empty, any will do.
+    is_asked: whether an operator has caused this attempt with the command `join`.
+    is_replaced: whether the sender's cluster has yielded to a successor, so that no founder needs to wait for it.
+    is_empty: whether the sender has no log, and has heard no leader.
+    succession: the clusters that the sender's cluster has replaced.
     """
 
     nonce: int
@@ -373,12 +387,15 @@ class JoinRefused(Struct, frozen=True):
 
 @message("gossip.muster", urgent=True)
 class BootstrapStatus(Struct, frozen=True):
-    """Between servers that start a cluster together (bootstrap.py).
+    """A founder's question to another server, or the answer to it. Both describe their sender (bootstrap.py).
 
-    expect: how many servers the sender expects; 0: it was started to join. ready: the cluster it is ready to found, or
-    "". asked: the address that the question was sent to, in its answer too. app: what the state machine is called.
-    addresses: the other founders' that the sender knows, if it goes by a name for several servers; otherwise None.
-    level: the highest that the sender knows. peers: its own, as they were written.
+    expect: how many founders the sender expects, or 0 if it was started only to join.
+    ready: the id of the cluster that the sender is ready to found, or "".
+    asked: the address to which the question was sent. The answer repeats it.
+    app: what the state machine is called.
+    addresses: the other founders that the sender knows, if it uses one DNS name for several servers. Otherwise None.
+    level: the highest level (storage/levels.py) that the sender allows.
+    peers: the sender's `--peer`s, as they were written.
     """
 
     expect: int
@@ -452,13 +469,16 @@ class TimelineEntry(Struct, frozen=True):
 
 @message("gossip.members_view")
 class MembersView(Struct, frozen=True):
-    """All members by name, this server included, and the timelines that were asked for, oldest entry first."""
+    """All members, sorted by name. They include this server, whose id is `local`.
+
+    `why` has the timelines that were asked for, by member id and with the oldest entry first.
+    """
 
     members: list[GossipMember]
     local: str
     why: dict[str, list[TimelineEntry]] = field(default_factory=dict)
     pruned: list[GossipMember] = field(default_factory=list)
-    """Those that `force-leave --prune` had forgotten not long ago: no members, but Raft may still count them."""
+    """The servers that `force-leave --prune` has lately removed. They are no members, but Raft may still count them."""
     other_clusters: list[str] = field(default_factory=list)
     """A line for each other cluster that this server has met lately."""
 
@@ -518,9 +538,10 @@ class LeaveRequest(Struct, frozen=True):
 
 @message("gossip.force_leave")
 class ForceLeave(Struct, frozen=True, forbid_unknown_fields=True):
-    """Declare a failed member left (an ask). name: or its id. prune: have everybody forget it, or one that has left.
+    """Declare that the failed member of this name or id has left (an ask).
 
-    Answered by Json {"ok": True, "id", "name", "status"}, or {"ok": False, "reason"}: one that lives would object.
+    With `prune`, all members stop showing it, which also works for a member that has left already.
+    Answered by Json {"ok": True, "id", "name", "status"}, or {"ok": False, "reason"}, as for a member that is alive.
     """
 
     name: str
@@ -638,7 +659,7 @@ class QueryStarted(Heard, frozen=True):
 
 @message("events.query_reply", retry=False)
 class QueryReplied(Heard, frozen=True):
-    """The member of this name has a query of this server (is_ack) or an answer to it. error: why it has none."""
+    """The member of this name has acknowledged (`is_ack`) or answered a query of this server, as in `QueryReply`."""
 
     query: int
     member: str
@@ -681,20 +702,21 @@ class MayFound(Effect, frozen=True):
 
 @message("gossip.founding_answer")
 class FoundingAnswer(Struct, frozen=True):
-    """why_not: why the founders have to wait, for people; "" lets them found the cluster now."""
+    """The answer to `MayFound`. `why_not` tells people why the founders have to wait, and is "" if they may found."""
 
     why_not: str = ""
 
 
 @message("backups.read_mark")
 class ReadLease(Effect, frozen=True):
-    """To the actor `mark`: whose is the target (an ask, answered by LeaseOwner)?  Then call `Swim.lease_read`."""
+    """Ask the actor `mark` which cluster owns the backup target, and pass its `LeaseOwner` to `Swim.lease_read`."""
 
 
 @message("gossip.mark_owner")
 class LeaseOwner(Struct, frozen=True):
-    """ids: of the owner and of its servers; empty without an ownership lease, None if it cannot be read.
+    """The answer to `ReadLease`: what the ownership lease at the backup target says.
 
+    ids: the id of the owning cluster and those of its servers. Empty without a lease, and None if it cannot be read.
     is_free: the ownership lease is free, and the target lets only one cluster take it.
     why_not: why this server must found no cluster on that target, whatever other founders have seen.
     replaced: the earlier owners after which another cluster has served.
@@ -738,20 +760,20 @@ class StoreTags(StoreEffect, frozen=True):
 
 
 class StoreClock(StoreEffect, frozen=True):
-    """Write down soon that Lamport times up to and with `upto` may have been used."""
+    """Write down soon that Lamport times up to and including `upto` may have been used."""
 
     upto: int
 
 
 class StoreEventClocks(StoreEffect, frozen=True):
-    """Write down late that user events and queries up to these Lamport times were heard; 0 for no news."""
+    """Write down, without hurry, that user events and queries up to these Lamport times were heard. 0 is no change."""
 
     events: int = 0
     queries: int = 0
 
 
 class ReserveIncarnations(Effect, frozen=True):
-    """Write down that incarnations up to and with `upto` may have been used, then call `Swim.reserved`."""
+    """Write down that incarnations up to and including `upto` may have been used, then call `Swim.reserved`."""
 
     upto: int
 
@@ -777,7 +799,7 @@ class JoinDone(Effect, frozen=True):
 
 @message("gossip.look_elsewhere")
 class LookElsewhere(Effect, frozen=True):
-    """Nobody at this address lets this server in. If it is a name, it may stand for other servers too."""
+    """To the links: if this address is a DNS name, connect to another of the servers that it stands for."""
 
     address: str
 
@@ -795,7 +817,7 @@ class LookUp(Effect, frozen=True):
 
 
 class LeaveDone(Effect, frozen=True):
-    """Everybody has acknowledged a step of leaving, or time is up. Names of members."""
+    """A phase of a leave has ended, because the members have acknowledged it or time is up. The lists hold names."""
 
     phase: LeavePhase
     acknowledged: list[str]

@@ -24,7 +24,7 @@ ASKED_MAX = 64
 """How many members are asked who owns a name."""
 CHECKS_MAX = 64
 ROUNDS_PER_TIMEOUT = 4
-"""How often a member that has not answered is asked again."""
+"""How often a member that does not answer is asked within `join_timeout_s`, before the answers are counted."""
 
 
 class Check(Struct):
@@ -36,16 +36,16 @@ class Check(Struct):
 
 
 class NameConflict(Struct):
-    """This server and another have one name. rival: the other's id."""
+    """One count of the judges' votes between this server and its rival, whose id is `rival` (see `NameConflicts`)."""
 
     rival: str
     next_at: float
-    """When the others are asked (again), or what they have said is counted."""
+    """When the judges are asked next, or after the last round when their answers are counted."""
     rounds: int = 0
-    """How often they were asked."""
+    """How often the judges have been asked for this count."""
     sequence: int = 0
     answers: dict[str, str | None] = field(default_factory=dict)
-    """The id that each member that was asked knows under the name; None as long as it has not said."""
+    """By the id of each judge, the id of the server that it knows under the name. None until the judge has answered."""
     counted: tuple[object, ...] = ()
     """The previous count: the members that were asked, the votes for each rival, and how many were silent."""
 
@@ -72,11 +72,12 @@ class NameConflicts:
         self._members = shared.members
         self._conflict: NameConflict | None = None
         self._checks: dict[str, Check] = {}
+        """The latest check of each holder of a name, by its id."""
 
     # --- letting others in ---
 
     def confirms_life(self, now: float, member: MemberRecord) -> bool:
-        """Whether a member has lately shown that it is alive. If not, it is asked before the next attempt."""
+        """Whether a member has lately shown that it is alive. If not, ask it, to know when the joiner tries again."""
         check = self._checks.get(member.id)
         lives = check is not None and now - check.answered < self._config.join_retry_max_s
         if lives or member.id == self._members.own_id:
@@ -109,7 +110,7 @@ class NameConflicts:
         self._shared.send(source.address, NameAnswer(ask.sequence, holder.id if holder is not None else ""))
 
     def on_answer(self, now: float, source: Source, answer: NameAnswer) -> None:
-        """A member says which server it knows under a name. The holder of the name shows by it that it lives."""
+        """Take an answer to `NameAsk`, which is either a sign of life for `confirms_life` or a judge's vote."""
         check = self._checks.get(source.id)
         if check is not None and check.sequence == answer.sequence:
             check.answered = now
@@ -198,7 +199,7 @@ class NameConflicts:
             self._shared.note_once(
                 WARNING, f"this server keeps the name {name}, and {_place(rival)} should stop: {count}"
             )
-            # A rival that should have yielded and still lives is told the same again later.
+            # The conflict stays open, so the votes are counted again later if the rival is still alive then.
             self._conflict = NameConflict(rival.id, now + self._config.join_retry_max_s)
             return
         self._conflict = None

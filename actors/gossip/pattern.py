@@ -32,7 +32,11 @@ class PatternError(ValueError):
 
 
 class _NfaState:
-    """A state of the NFA.  test: what the next character must be; None for epsilon moves to all of `after`."""
+    """A state of the NFA.
+
+    With a `test`, it reads one character that passes the test, and goes on to `after[0]`. Without a test, it leads to
+    all states in `after` without reading a character.
+    """
 
     def __init__(self, test: _Test | None, *after: _NfaState) -> None:
         self.test = test
@@ -60,7 +64,7 @@ class Pattern:
 
 
 def _epsilon_closure(states: Iterable[_NfaState]) -> set[_NfaState]:
-    """The epsilon closure of these states."""
+    """These states, and all states that they lead to without reading a character."""
     reached: set[_NfaState] = set()
     todo = list(states)
     while todo:

@@ -1,7 +1,9 @@
 """Remembers the last DNS answer for each peer's name, and decides when to look the name up again.
 
-Founders need an answer from every address (bootstrap.py), and members call every address (second_cluster.py). Their
-repeated requests for the addresses trigger the lookups, so a name that nobody needs is not looked up.
+A *peer* is a value of `--peer`, which is an address or a DNS name. All addresses of a name are kept. Servers that are
+founding a cluster need an answer from each address (bootstrap.py), and members of an existing cluster invite each
+address (second_cluster.py). Both call `refresh` again and again, and only that starts a lookup. So a name that nobody
+needs is not looked up.
 """
 
 from __future__ import annotations
@@ -28,8 +30,9 @@ class Lookup(Struct):
     as_of: float = -inf
     """When that answer was asked for; infinity for a peer that is an address itself."""
     error: str = ""
-    """Why the last lookup has failed."""
+    """Why the last lookup has failed, or "" if it has not."""
     asked_at: float = -inf
+    """When the last lookup began, whatever its outcome."""
     is_under_way: bool = False
     first: tuple[str, ...] = ()
     """The first answer of this run. It may give members that had gone before this server could know them."""

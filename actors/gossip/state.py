@@ -47,12 +47,14 @@ if TYPE_CHECKING:
 
 MEMBERS_MAX = 20_000
 ACCUSERS_NEEDED = 2
+"""How many accusers a report of death needs, and how many must have seen a process gone to cut its suspicion short."""
 MOVES_MAX: Final = 1_000
-"""Changes of address that are held back at once; beyond that they are believed."""
+"""How many changes of address `AddressChanges` holds back at a time. Further ones are believed at once."""
 RESERVE = 32
 """How many incarnations are reserved on disk at a time."""
 CLOCK_RESERVE = 2**16
 """The same for Lamport times."""
+# The evidence in three kinds of accusations, as `members --why` shows it.
 EXCHANGED = "said to be dead in a state exchange"
 UNHEARD = "no objection heard in time"
 REMEMBERED = "known from before the restart, not heard since"
@@ -105,7 +107,10 @@ class MemberStates:
             self._settle(now, known, merged, teller, tell=tell)
 
     def learn_from_exchange(self, now: float, record: MemberRecord, teller: str, *, tell: bool = True) -> None:
-        """Take a record out of a state exchange: the dead in it may live on our side of a partition."""
+        """Merge a record from a state exchange. A report that a live member is dead only makes that member suspect.
+
+        The teller may have been on the other side of a partition, from where all members of this side seemed dead.
+        """
         known = self._members.get(record.id)
         lives = known is not None and known.is_live and record.id != self._members.own_id
         if lives and record.liveness is Liveness.DEAD:
@@ -123,9 +128,10 @@ class MemberStates:
             self._settle(now, known, accused, self._members.own_id)
 
     def remember(self, now: float, records: Iterable[MemberRecord]) -> None:
-        """Members from before a restart. Any word of their present incarnation counts as newer than this.
+        """Add the members that this server knew before its restart.
 
-        One that was alive then is taken for suspect, so it is not shown as failed before it could answer.
+        A member that was alive then begins as suspect. So it is neither shown as alive before it has been heard, nor as
+        failed before it has had time to answer.
         """
         self._reap_at = now + _REAP_PERIOD_S
         me = Accusation(self._members.own_id, REMEMBERED)
@@ -227,7 +233,7 @@ class MemberStates:
         self._deadlines.drop(member_id)
 
     def _accusers_needed(self) -> int:
-        """How many have to see that a process is gone: one alone if nobody is there to see it too."""
+        """How many members have to see that a process is gone. One is enough if all other live members are suspect."""
         unsuspected = self._members.live_count - 1 - len(self._suspicions)
         return ACCUSERS_NEEDED if unsuspected > 0 else 1
 
@@ -257,7 +263,7 @@ class MemberStates:
             self._shared.out.append(StoreMember(record))
 
     def _displace(self, now: float, previous: MemberRecord, newcomer: MemberRecord) -> None:
-        """Displace the former holder of an address that another server now claims."""
+        """Accuse the former holder of an address that another server now claims. If that is this server, only warn."""
         if previous.id == self._members.own_id:
             self._shared.note_once(
                 WARNING, f"{newcomer.name} ({newcomer.id}) claims this server's own address {newcomer.address}"
@@ -333,10 +339,10 @@ def _shown(record: MemberRecord) -> tuple[object, ...]:
 class Suspicion:
     """The time a suspected member has to refute: Lifeguard's shrinking timer (arXiv 1707.00788, section 3.2).
 
-    Two things shorten it. Each independent accuser takes it nearer to its minimum, by a logarithm: silence seen from
-    many sides. And evidence that the process itself is gone (a refused connection), seen by two members, leaves only a
-    short grace: nobody waits out a suspicion of a process that has no socket any more. Seen by one member alone, it
-    shortens nothing: that may be the member's own bad link.
+    Two things shorten it. First, each further accuser brings it nearer to its minimum, because a member that is silent
+    towards many is probably dead. Second, if two members have seen that the process itself is gone, for example by a
+    refused connection, only `process_gone_grace_s` remains. One such report is not enough while another member could
+    confirm it, because the cause may be the accuser's own bad link.
     """
 
     def __init__(self, config: GossipConfig, n: int, now: float) -> None:
@@ -346,6 +352,7 @@ class Suspicion:
         self._n = n
         self._confirmed = 0
         self._gone_since = inf
+        """When enough accusers had seen that the process is gone, or infinity until then."""
 
     @property
     def deadline(self) -> float:
@@ -427,7 +434,7 @@ class LocalMember:
         self._wanted = 0
         """The incarnation that this server takes as soon as it is reserved."""
         self.tags = shared.members.own.tags
-        """What the next incarnation says; that of a change of tags may still have to wait for the disk."""
+        """The latest tags. They enter the record with a new incarnation, which may have to wait for the disk."""
         self._clock_reserved = clock + CLOCK_RESERVE
 
     @property
@@ -439,6 +446,7 @@ class LocalMember:
         return self.record.intent is not Intent.JOIN
 
     def advance_clock(self, lamport: int) -> None:
+        """Raise the Lamport clock to this time, and reserve more times when less than half a block is left."""
         if lamport > self.clock:
             self.clock = lamport
         if self.clock + CLOCK_RESERVE // 2 > self._clock_reserved:
@@ -468,7 +476,8 @@ class LocalMember:
             return
         if record.intent is not Intent.JOIN and mine.intent is Intent.JOIN:
             self._note_refutation(now, teller, f"{record.intent.name.lower()}, while it stays")
-        # The record may be its own, of a run whose clock was further on: what it says now must be later.
+        # Announcing the present intent again gives it a later time than the record's. That is needed even if the two
+        # intents agree, because the record may be from an earlier run of this server whose clock was further on.
         self.announce(now, mine.intent)
 
     def reserved(self, now: float, upto: int) -> None:

@@ -1,4 +1,7 @@
-"""Validates and changes a server's own tags, and decides which tags apply after a restart."""
+"""Validates and changes a server's own tags, and decides which tags apply after a restart.
+
+Tags are KEY=VALUE labels that gossip spreads to all members. They come from `--tag`, or are set while the server runs.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,7 @@ class TagsError(QuorateError):
 
 
 def tags_error(tags: Mapping[Any, Any]) -> str:
-    """Why these cannot be a server's tags, or "": a program may have given anything."""
+    """Why these cannot be a server's tags, or "". The types are checked too, since a program may pass anything."""
     for key, value in tags.items():
         tag = shortened(f"{key}={value}")
         if not (isinstance(key, str) and isinstance(value, str)):

@@ -14,7 +14,8 @@ READ_BYTES: Final = 64 << 10
 """How much is read from a connection at a time.  This much of a body may arrive before memory is reserved for it."""
 
 IDLE_S: Final = 75.0
-"""How long a connection may be idle.  Proxies end theirs after a minute, and should be the first to."""
+"""How long a connection may be idle.  Proxies close idle connections after a minute.  They should close first, because
+they could otherwise send a request just as the server closes."""
 
 BODY_TIMEOUT_S: Final = 20.0
 """How long a body, of at most VALUE_BYTES_MAX, may take to arrive before the connection is closed."""

@@ -31,6 +31,7 @@ class DuplicateWatch:
         self._search: DuplicateSearch | None = None
         self._is_searching = False
         self._look_at, self._revision = 0.0, 0
+        """When `tick` next looks for work, and the store's revision at its last look."""
 
     def tick(self, now: float) -> None:
         """Search the indexes that are new, and those with duplicates if the store has changed."""
@@ -55,13 +56,17 @@ class DuplicateWatch:
             with suppress(DamagedPageError):  # The Raft actor sees that too, and puts the store in quarantine.
                 while (keys := self._keyspace()) and search.has_work(keys):
                     search.step(keys)
-                    del keys  # A snapshot may replace the store during the pause.
+                    del keys  # If a snapshot replaces the store during the pause, the old one must not stay in memory.
                     await asyncio.sleep(_PAUSE_S)
         finally:
             self._is_searching = False
 
     def warnings(self, prefixes: tuple[str, ...]) -> list[str]:
-        """A line about the duplicates, if there are any. It names rows only to a reader of these prefixes."""
+        """A line about the duplicates, if there are any.
+
+        `prefixes` are those of the keys that the asking client may read. The line gives rows as an example only if the
+        client may read them.
+        """
         found = [*self._search.found.values()] if self._search else []
         if not found:
             return []

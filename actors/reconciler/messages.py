@@ -1,4 +1,8 @@
-"""The messages that the reconciler handles."""
+"""The messages that the reconciler handles.
+
+The reconciler is the actor that keeps Raft's list of servers in line with gossip's members, while its server leads. On
+every server, it also remembers which members have announced a stop.
+"""
 
 from msgspec import Struct
 
@@ -8,7 +12,7 @@ from transport.wire import message
 
 @message("reconciler.status", urgent=True)
 class ReconcilerStatusRequest(Struct, frozen=True):
-    """Asks why each server is where it is; answered with `Json` {server id: reason}."""
+    """Asks why each server is a voter, a standby or outside Raft; answered with `Json` {server id: reason}."""
 
 
 @message("reconciler.remove", urgent=True)
@@ -28,7 +32,10 @@ class ReadinessRequest(Struct, frozen=True):
 
 @message("reconciler.stop_notice", urgent=True)
 class StopNotice(Struct, frozen=True):
-    """From a stopping server to all members, with its incarnation in gossip."""
+    """Tells all members that the sender is stopping.
+
+    `incarnation` is a counter in gossip that rises at each start, so the notice does not apply to the next run.
+    """
 
     id: str
     incarnation: int

@@ -3,6 +3,9 @@
 During a rollout, a platform stops the next server as soon as this server is ready. So this server waits until it has a
 vote. It does not wait if the cluster already has its maximum of voters, and all of them answer and store entries. Once
 the server is ready, it stays ready, because another server's failure must not take it out of the load balancer.
+
+Until then, this server's reconciler keeps asking the leader for its `RaftView`, and passes each one to `look`. A view
+is *settled* once the leader has committed its configuration and knows which servers answer it.
 """
 
 from collections.abc import Mapping
@@ -30,7 +33,7 @@ class Readiness:
     """The commit index at the first look that found this server in the configuration."""
 
     def look(self, now: float, view: RaftView, reasons: Mapping[str, str]) -> None:
-        """Take in the leader's view, and its reconciler's reasons by server id."""
+        """Update `why_wait` from the leader's view. `reasons` says, by server id, why each server votes or does not."""
         if self.why_wait and view.is_leader and view.is_settled:
             self._first_look = min(self._first_look, now)
             if not self._first_commit and any(server.id == self.server_id for server in view.servers):
@@ -42,12 +45,13 @@ class Readiness:
         voters = [server for server in view.servers if server.voter]
         if any(voter.id == self.server_id for voter in voters):
             return ""
-        # The leader's --max-voters counts, and only its reason tells of that.
+        # The leader's --max-voters may differ from this server's, so only the leader's reason shows that it is reached.
         if not reason.startswith(ENOUGH_VOTERS.format(len(voters))):
             return f"this server has no vote yet ({reason})"
-        # A voter that was killed just before this server started was heard a moment ago, too.
+        # Only answers since the first look count, because a voter may have been killed just before this server started.
         within_s = min(self.policy.heard_s, now - self._first_look)
         for voter in voters:
+            # `view.local` is the leader itself, which has just answered.
             if voter.id != view.local and not has_answered(voter, within_s):
                 error = "does not store entries" if voter.is_stalled else "does not answer"
                 return f"this server may have to take the vote of {voter.name}, which {error}"

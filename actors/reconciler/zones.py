@@ -1,7 +1,7 @@
 """Groups the servers into zones, because servers with the same tag `zone` may fail together.
 
-The plan spreads the votes over the zones, and `health` warns about a bad spread. Servers without the tag may all be in
-one place, so they count as one zone. If no server has a tag, there is therefore nothing to spread.
+The reconciler's plan (plan.py) chooses voters in different zones, and `health` warns about a bad spread. Servers
+without the tag may all be in one place, so they count as one zone. If no server has a tag, there is nothing to spread.
 
 The tag `node` names the machine on which a container runs. If all servers are in one zone, nodes are used as zones.
 """
@@ -18,22 +18,22 @@ UNTAGGED: Final = ""
 
 
 def zone_of(member: GossipMember | None) -> str:
-    """The zone of a server, which gossip may not know."""
+    """The zone of a server. It is `UNTAGGED` without the tag, or if gossip does not know the server (None)."""
     return member.tags.get(TAG, UNTAGGED) if member else UNTAGGED
 
 
 def node_of(member: GossipMember | None) -> str:
-    """The node of a server, which gossip may not know."""
+    """The node of a server. It is `UNTAGGED` without the tag, or if gossip does not know the server (None)."""
     return member.tags.get(NODE_TAG, UNTAGGED) if member else UNTAGGED
 
 
 def nodes_stand_in(members: Collection[GossipMember]) -> bool:
-    """Whether votes are spread over nodes: all servers name theirs, and zones do not tell them apart."""
+    """Whether nodes are used as zones, because every server has the tag `node` and all are in one zone."""
     return all(map(node_of, members)) and len({*map(zone_of, members)}) == 1
 
 
 def evens_out(votes: Counter[str], zone: str) -> bool:
-    """Whether a vote should move to this zone from the one with the most.
+    """Whether a vote should move to this zone from the one with the most. `votes` counts the voters of each zone.
 
     Each such move lowers the sum of the squares of the zones' votes, so the moves come to an end.
     """

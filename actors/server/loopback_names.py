@@ -59,7 +59,7 @@ def _warnings(config: NodeConfig, members: Collection[str], found: Mapping[str, 
 
 
 def _hides_loopback(text: str, found: list[Address]) -> bool:
-    """Whether an address leads to loopback although it does not say so, as `localhost` and 127.0.0.1 do."""
+    """Whether an address leads to loopback without showing it. `localhost` and 127.0.0.1 show it, and give False."""
     address = parse_address(text)
     return bool(found) and found[0].is_loopback and not (address.is_loopback or address.is_wildcard)
 

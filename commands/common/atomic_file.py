@@ -16,10 +16,9 @@ from transport.system.disk import replacing, sync
 
 @contextmanager
 def whole_file(name: str) -> Iterator[BinaryIO]:
-    """A file to write to, which gets its name when it is complete and on disk.  Only its owner can read it.  - is
-    stdout.
+    """A file to write to, which gets its name only when it is complete and on disk.  Only its owner can read it.
 
-    Raises QuorateError.
+    The name "-" stands for stdout.  Raises QuorateError.
     """
     if name == STDIO:
         yield sys.stdout.buffer
@@ -35,12 +34,12 @@ def whole_file(name: str) -> Iterator[BinaryIO]:
 
 
 def draft_of(path: Path) -> Path:
-    """Where `whole_file` has a file until it is complete."""
+    """The hidden file to which `whole_file` writes. It lies beside `path`, so that the rename is atomic."""
     return path.with_name(f".{path.name}.{os.getpid()}.part")
 
 
 def sync_name(file: str | Path) -> None:
-    """Put the name of a new file on the disk.  Raises QuorateError."""
+    """Sync the directory of a new file, so that the file's name survives a power failure.  Raises QuorateError."""
     try:
         with suppress(PermissionError):  # a directory that cannot be read cannot be synced
             sync(Path(file).parent)

@@ -2,6 +2,10 @@
 
 The commit index on disk is only a hint, and may not cover the last entries. A leader soon supplies the true index. But
 stale reads must work without a leader, so after two election timeouts the server settles for the hint.
+
+A *stale* read is answered from this server's own copy, without asking a leader. The Raft actor passes its reads through
+`hold`, and answers those in `held` once `is_over` says so. The log's *anchor* is the index just before its first entry,
+which is `FRESH_ANCHOR_INDEX` in a new log. The entries up to the anchor are in the snapshot.
 """
 
 from math import inf
@@ -19,7 +23,7 @@ _QUERY_BYTES: Final = 200
 
 
 class Loading:
-    """The start of one raft actor. patience_s: how long a leader is waited for."""
+    """Holds the stale reads during one start of the Raft actor. `patience_s` is how long it waits for a leader."""
 
     def __init__(self, core: RaftCore, applier: Applier, now: float) -> None:
         self._core = core
@@ -32,7 +36,10 @@ class Loading:
         self._held_bytes = 0
 
     def hold(self, read: Read) -> Read:
-        """Keep the stale queries; returns the others, which wait for an index anyway."""
+        """Keep the stale queries, or refuse them if too many are held.
+
+        Return the other queries. They need no holding, because they wait anyway until the log is applied far enough.
+        """
         for key, query, consistency in read.batch:
             if consistency == STALE and self._held_bytes >= HELD_BYTES_MAX:
                 self._applier.refuse([key], "overloaded")

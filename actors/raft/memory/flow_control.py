@@ -14,17 +14,25 @@ has enough. Rules:
    (actors/raft/core/stalled_peers.py).
 5. A leader's whole window can arrive in one turn, before any measurement. So each measurement also says how many bytes
    there is room for, and the follower drops further appends until it has measured again at the end of that turn.
+
+This file has rules 1 and 2. The Raft actor measures the memory, and calls `must_pause` only while it is short. The
+leader's *window* is the entries that it may send to a follower before they are acknowledged, and a *probe* is an append
+without entries. A *turn* is one batch of messages that the actor handles.
 """
 
 from actors.raft.core.state import RaftState
 
 
 def must_pause(state: RaftState, allowance_bytes: int, snapshot_in_progress: int | None) -> bool:
-    """Whether a server that is short of memory has to pause. snapshot_in_progress: the index of its own one."""
-    # A store in quarantine applies nothing, so no work would end the pause.
+    """Whether a server that is short of memory has to pause.
+
+    `snapshot_in_progress` is the index of the snapshot that this server is writing, or None.
+    """
+    # A store that is in quarantine, because it may be wrong, applies nothing. So no work would end the pause.
     if state.engine.is_leader or state.quarantine.why:
         return False
     applied = state.freshness.applied_index
+    # There is no work to wait for (rule 1). `loads_until` is 0 unless the server is loading its state.
     if snapshot_in_progress is None and not state.loads_until and applied >= state.engine.commit:
         return False
     # The entries after `base` stay in memory until the work of rule 1 ends, so they count against the allowance.

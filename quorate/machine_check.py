@@ -29,6 +29,7 @@ from attrs import evolve, frozen
 from storage.digests import compared_state_of
 from storage.levels import LEVEL
 from storage.state_machine import SNAPSHOT_CHUNK_BYTES_MAX, Levelled, StateMachine, Timed, snapshot_of
+from transport.util.text import common_prefix
 
 T = TypeVar("T")
 Factory = Callable[[], StateMachine]
@@ -234,7 +235,7 @@ def _compare(expected: Seen, seen: Seen, when: str, advice: str) -> None:
     for what, value in seen.items():
         if value != expected.get(what, value):
             # We show both values from shortly before their first difference.
-            start = max(0, len(os.path.commonprefix([value, expected[what]])) - _SHOWN_BYTES // 2)  # noqa: RUF071
+            start = max(0, len(common_prefix([value, expected[what]])) - _SHOWN_BYTES // 2)
             before, now = _shown(expected[what], start), _shown(value, start)
             raise AssertionError(f"{what} is {before}, but {now} {when}: {advice}")
 

@@ -18,7 +18,7 @@ jobs:
     timeout-minutes: ${{ inputs.target && 350 || 120 }}
     container:
       # The tests compare with Debian's etcd. They make network namespaces, and need a process 1 that reaps orphans.
-      image: python:3.11-bookworm
+      image: python:3.14-bookworm
       options: --privileged --init
     steps:
       - uses: actions/checkout@v5

@@ -25,7 +25,7 @@ jobs:
           fi
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: "3.15"
       - run: make docs
       - run: .venv/bin/python -m hatchling build
       - uses: actions/upload-artifact@v4

@@ -18,7 +18,6 @@ from __future__ import annotations
 import asyncio
 import re
 import ssl
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
@@ -285,7 +284,8 @@ def _can_shake_hands(context: ssl.SSLContext) -> bool:
     OpenSSL also loads keys for which TLS has no signature scheme, and every handshake would then fail.
     """
     hello = ssl.MemoryBIO()
-    client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).wrap_bio(ssl.MemoryBIO(), hello)
+    # A client needs a host name, but this one never gets far enough to compare it with the certificate.
+    client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).wrap_bio(ssl.MemoryBIO(), hello, server_hostname="localhost")
     try:
         # The client writes its hello, and the server reads it.  Each then stops, because it waits for more.
         for side in (client, context.wrap_bio(hello, ssl.MemoryBIO(), server_side=True)):
@@ -297,11 +297,8 @@ def _can_shake_hands(context: ssl.SSLContext) -> bool:
 
 
 def _verified_chain(tls: ssl.SSLObject) -> list[Certificate]:
-    """The client's chain, from its own certificate to the trusted CA.  The call is public only from Python 3.13 on."""
-    if sys.version_info >= (3, 13):
-        return [*map(certificate_of, tls.get_verified_chain())]
-    chain = vars(tls)["_sslobj"].get_verified_chain()
-    return certificates_in("".join(certificate.public_bytes() for certificate in chain).encode())
+    """The client's chain, from its own certificate to the trusted CA."""
+    return [*map(certificate_of, tls.get_verified_chain())]
 
 
 @contextmanager

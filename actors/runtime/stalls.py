@@ -8,7 +8,6 @@ late, which gossip needs in order not to blame other servers for this server's d
 
 from __future__ import annotations
 
-import gc
 import sys
 import threading
 import traceback
@@ -38,18 +37,8 @@ Running = tuple[str, str, float]
 
 
 def stack_of(thread: int) -> traceback.StackSummary:
-    """Where another thread is.
-
-    Python 3.11 may collect garbage while it makes the objects for that thread's frames.  A finalizer then lets the
-    thread go on, and the process hangs or crashes (CPython's issue 106883).  So the collector pauses meanwhile.
-    """
-    was_enabled = gc.isenabled()
-    gc.disable()
-    try:
-        return traceback.extract_stack(sys._current_frames().get(thread))
-    finally:
-        if was_enabled:
-            gc.enable()
+    """Where another thread is."""
+    return traceback.extract_stack(sys._current_frames().get(thread))
 
 
 class HandlerWatch:

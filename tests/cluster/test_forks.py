@@ -52,31 +52,6 @@ async def main():
 asyncio.run(main())
 """
 
-UNWINDS = """
-async def main():
-    async with node() as server, Client(f"127.0.0.1:{sys.argv[2]}") as client:
-        busy = [asyncio.create_task(client.kv.put("a", str(number))) for number in range(100)]
-        await busy[0]
-        child = os.fork()  # in the midst of it
-        if not child:
-            try:
-                await server.propose(b"")
-            except Unreachable as error:
-                print(error, flush=True)
-            sys.exit(7)  # through both `async with` and the end of the event loop
-        _, status = await asyncio.to_thread(os.waitpid, child, 0)
-        reader, writer = await asyncio.open_connection("127.0.0.1", int(sys.argv[2]) + 1)
-        writer.write(b"PUT /v1/kv/b HTTP/1.0\\r\\nContent-Length: 1\\r\\n\\r\\n2")
-        answer = await reader.readline()
-        await asyncio.gather(*busy)
-        for number in range(100):
-            await client.kv.put("c", str(number))
-        print(os.waitstatus_to_exitcode(status), answer.split()[1].decode(), flush=True)
-        os.kill(os.getpid(), 9)
-
-asyncio.run(main())
-"""
-
 CLIENTS = """
 async def write(client, who):
     async with client:
@@ -176,21 +151,6 @@ async def test_a_node_starts_again_beside_workers_of_before(tmp_path: Path) -> N
 
         assert await value_of(tmp_path, port, "a") == b"2"
         os.kill(worker, 0)  # it lives
-
-
-# From Python 3.14 on, asyncio itself hangs in such a child, also without Quorate.
-if sys.version_info < (3, 14):
-
-    @pytest.mark.slow
-    async def test_a_child_that_unwinds_takes_nothing_with_it(tmp_path: Path) -> None:
-        """Its copies of the node and the client are closed: the parent goes on, and keeps what it acknowledges."""
-        port = free_ports(6)
-        with running(UNWINDS, tmp_path, port) as program:
-            said, _ = program.communicate()
-
-            refusal = "this node runs in the parent process, and cannot be used after a fork"
-            assert said == f"{refusal}: connect to it with a Client\n7 200\n"
-            assert await value_of(tmp_path, port, "c") == b"99"
 
 
 def test_clients_made_before_the_fork_serve_everybody(cluster: Cluster) -> None:

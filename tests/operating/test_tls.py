@@ -78,7 +78,7 @@ def test_old_protocols_and_revoked_certificates_are_refused(cluster, tmp_path):
     server = started(cluster.add(*certify(tmp_path)))
     curl = re.search(r"\$ (curl .+)", PAGE)[1].replace("127.0.0.1:7947", server.http)
     assert "healthy" in said(tmp_path, f"{curl} --tls-max 1.2")
-    said(tmp_path, "openssl verify -x509_strict -CAfile ca.crt server.crt client.crt")  # as Python does from 3.13 on
+    said(tmp_path, "openssl verify -x509_strict -CAfile ca.crt server.crt client.crt")  # as Python does
     dial = f"openssl s_client -connect {server.http} -cert client.crt -key client.key"
     assert "alert protocol version" in shell(tmp_path, f"{dial} -tls1_1 -cipher ALL:@SECLEVEL=0").stdout
     assert "alert handshake failure" in shell(tmp_path, f"{dial} -tls1_2 -cipher kRSA:SHA1:SHA256").stdout

@@ -64,7 +64,7 @@ def test_a_task_belongs_to_its_transaction_on_postgres(site, postgres):
     python(site, "-m", "django", "test", "commit_cases")
 
 
-# This needs Django 6, which tests/package/test_versions.py installs. A test that skipped on Django 5 would fail CI.
+# This needs Django 6. tests/package/test_versions.py runs this file on Django 5.2 too, where a skip would fail CI.
 if find_spec("django") and find_spec("django.tasks"):
 
     @pytest.mark.parametrize("first", ["django.tasks", "django_tasks"])

@@ -9,11 +9,7 @@ from pathlib import Path
 
 def extract(archive: tarfile.TarFile, folder: Path) -> None:
     """Put everything into a folder, and nothing outside of it."""
-    # The first releases of Python 3.11 know no filter, and later ones want one.
-    if hasattr(tarfile, "data_filter"):
-        archive.extractall(folder, filter="data")
-    else:
-        archive.extractall(folder)
+    archive.extractall(folder, filter="data")
 
 
 def contents(wheel: Path) -> dict[str, bytes]:

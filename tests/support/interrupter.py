@@ -130,7 +130,7 @@ def throw() -> None:
 def throw_from_outside() -> None:
     """As libraries do that end a thread at a time limit."""
     thread = ctypes.c_ulong(original("_thread", "get_ident")())
-    while True:  # Python 3.11 gives it to a thread that this one has just started, if that has not run yet.
+    while True:  # The exception arrives a moment later.
         ctypes.pythonapi.PyThreadState_SetAsyncExc(thread, ctypes.py_object(Interrupt))
         original("time", "sleep")(0)
 

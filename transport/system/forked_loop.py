@@ -32,8 +32,8 @@ def part(loop: Any) -> None:
         for key in keys:
             selector.unregister(key.fileobj)
     else:
-        # A kqueue is not inherited.  Python 3.11 would close its number, which may be another file's by then, and later
-        # ones would disable a new kqueue in a hook that runs after this one.
+        # A kqueue is not inherited.  A new one would not help, because Python disables every kqueue in a hook that runs
+        # after this one.
         keep_for_ever(selector)
         selector = loop._selector = portable_selector()()
     # The selector is empty now. Replace the wake-up sockets, and then register again what the child may watch.

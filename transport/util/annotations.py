@@ -1,9 +1,9 @@
 """Looks at a program's functions and classes without evaluating the annotations that Quorate does not need.
 
-From Python 3.14 on, an annotation without quotes may name something that is imported only under `TYPE_CHECKING`. The
-functions of `inspect` evaluate annotations by default, and then raise NameError.
+An annotation may name something that is imported only under `TYPE_CHECKING`, even without quotes. The functions of
+`inspect` evaluate annotations by default, and then raise NameError.
 
-Python 3.14 also evaluates an annotation only when its class is complete. A field or a method called `date` then hides
+Python evaluates an annotation only when its class is complete. A field or a method called `date` therefore hides
 the type `date` from all annotations of the class, and not only from the later ones. `unhide_types` undoes that.
 """
 
@@ -12,27 +12,18 @@ from __future__ import annotations
 import builtins
 import inspect
 import re
-import sys
+from annotationlib import Format
 from collections.abc import Callable
 from contextlib import suppress
 from types import CellType, FunctionType, ModuleType
 from typing import Any, ClassVar, Final, ForwardRef, get_args, get_origin, get_type_hints
-
-if sys.version_info >= (3, 14):
-    from annotationlib import Format
-
-    _AS_TEXT: Final[dict[str, Any]] = {"annotation_format": Format.STRING}
-    _AS_FAR_AS_DEFINED: Final[dict[str, Any]] = {"format": Format.FORWARDREF}
-else:
-    _AS_TEXT: Final[dict[str, Any]] = {}
-    _AS_FAR_AS_DEFINED: Final[dict[str, Any]] = {}
 
 _CONSTANT: Final = re.compile(r"""['"]?(?:\w+\.)?(?:ClassVar|Final)\[""").match
 
 
 def signature_of(function: Callable[..., object], *, follow_wrapped: bool = True) -> inspect.Signature:
     """Like `inspect.signature`, for a caller that needs only the parameters."""
-    return inspect.signature(function, follow_wrapped=follow_wrapped, **_AS_TEXT)
+    return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.STRING)
 
 
 def written_annotations(cls: type) -> dict[str, Any]:
@@ -41,7 +32,7 @@ def written_annotations(cls: type) -> dict[str, Any]:
     A `ClassVar[...]` or a `Final[...]` becomes a bare `ClassVar`. It is no field, so its type need not be defined.
     """
     _unhide_in_class(cls)
-    written = inspect.get_annotations(cls, **_AS_FAR_AS_DEFINED)
+    written = inspect.get_annotations(cls, format=Format.FORWARDREF)
     return {name: ClassVar if _is_constant(annotation) else annotation for name, annotation in written.items()}
 
 
@@ -55,8 +46,6 @@ def unhide_types(annotation: Any, seen: set[int] | None = None) -> None:
 
     The classes themselves have to change, because msgspec reads their annotations.
     """
-    if not _AS_FAR_AS_DEFINED:  # Before Python 3.14, nothing is hidden.
-        return
     seen = set() if seen is None else seen
     origin, inner = get_origin(annotation) or annotation, [*get_args(annotation)]
     if id(origin) not in seen:
@@ -65,7 +54,7 @@ def unhide_types(annotation: Any, seen: set[int] | None = None) -> None:
             if isinstance(origin, type):
                 for base in origin.__mro__:
                     _unhide_in_class(base)
-                inner += get_type_hints(origin, **_AS_FAR_AS_DEFINED).values()
+                inner += get_type_hints(origin, format=Format.FORWARDREF).values()
             elif _is_type(origin):
                 inner.append(getattr(origin, "__supertype__", None) or origin.__value__)  # A NewType, or an alias.
     for one in inner:
@@ -74,7 +63,7 @@ def unhide_types(annotation: Any, seen: set[int] | None = None) -> None:
 
 def _unhide_in_class(cls: type) -> None:
     """Let the class's annotations see a global or built-in type, even if a method or a field has its name."""
-    # Python 3.14 compiles a class's annotations into this function, which looks names up in the class's namespace
+    # Python compiles a class's annotations into this function, which looks names up in the class's namespace
     # first. It reaches that through the closure cell `__classdict__`. So the function is rebuilt with a copy of the
     # namespace that lacks the hiding members.
     annotate = getattr(cls, "__annotate__", None)

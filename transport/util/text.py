@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 import tomllib
 import unicodedata
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from json import detect_encoding
 from shlex import quote
 from typing import Any, BinaryIO, Final
@@ -36,6 +36,16 @@ def escaped(text: str) -> str:
 def on_one_line(text: str) -> str:
     r"""The text with everything that may end a line written as \xNN, and the rest as it is."""
     return text if text.isprintable() else text.translate(_LINE_ENDS)
+
+
+def common_prefix[Text: (str, bytes)](texts: Sequence[Text]) -> Text:
+    """The longest prefix of all these texts. There has to be at least one."""
+    # The first and the last in sorted order differ no later than any other two.
+    first, last = min(texts), max(texts)
+    for position, character in enumerate(first):
+        if character != last[position]:
+            return first[:position]
+    return first
 
 
 def escaped_lines(text: str) -> str:

@@ -19,7 +19,6 @@ import asyncio
 from collections.abc import Awaitable
 from enum import Enum, auto
 from functools import cached_property
-from os.path import commonprefix
 from time import monotonic
 from typing import TYPE_CHECKING, Final, Protocol, Self, TypeVar
 from weakref import WeakSet
@@ -33,7 +32,7 @@ from actors.keyring.keyring import Keyring
 from transport.links.port import peer_host
 from transport.system.owners import why_not_own
 from transport.telemetry.audit import ANONYMOUS
-from transport.util.text import shortened
+from transport.util.text import common_prefix, shortened
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -304,7 +303,7 @@ class Caller:
         if role == "write":
             self._role = role
         keys += self._prefix
-        self._prefix = (commonprefix(keys),) if len(keys) > 1 else keys  # noqa: RUF071 - keys are no paths
+        self._prefix = (common_prefix(keys),) if len(keys) > 1 else keys
 
     def count(self) -> None:
         """Count the call against --rate-limit, and raise if its client is over it."""

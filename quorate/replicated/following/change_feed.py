@@ -30,7 +30,6 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from copy import copy
 from itertools import takewhile
-from os.path import commonprefix
 from typing import Final, NamedTuple
 
 from quorate.client import Client
@@ -41,6 +40,7 @@ from quorate.results import result_of
 from quorate.watch import Watch
 from storage.kv.messages.keys import key_bytes, key_text, shared_prefix
 from storage.kv.messages.protocol import Change
+from transport.util.text import common_prefix
 
 FIELD_POLLS_MAX: Final = 16
 """After a split, the targets in one field have at most so many polls."""
@@ -189,7 +189,7 @@ class _ScopeFeed:
                 moved += self._end(sibling)
 
         targets = {subscription.target, *(other.target for other in moved)}
-        prefix = commonprefix([target.key for target in targets])  # noqa: RUF071 - keys, not paths
+        prefix = common_prefix([target.key for target in targets])
         is_prefix = len(targets) > 1 or subscription.target.is_prefix
         after = min((other.revision for other in moved), default=subscription.revision)
         poll = _Poll(self, _WatchedKeys(prefix, is_prefix), after)

@@ -13,8 +13,9 @@ clients, HTTP and backups handle all keys without knowing of this. There are thr
 from __future__ import annotations
 
 import re
-from os.path import commonprefix
 from typing import Final, TypeAlias
+
+from transport.util.text import common_prefix
 
 KEY_BYTES_MAX = 2 << 10
 """The size limit of a key's text form."""
@@ -98,7 +99,7 @@ def shared_prefix(span: Span) -> bytes:
     # The ends of a range may be of any length, but no key is longer than KEY_BYTES_MAX.
     if is_one_key(span):
         return span[0][:KEY_BYTES_MAX]
-    shared = commonprefix([span[0][:KEY_BYTES_MAX], span[1]]) or b""  # noqa: RUF071 - of bytes, not paths
+    shared = common_prefix([span[0][:KEY_BYTES_MAX], span[1]])
     # The ends of (b"jobs/", b"jobs0") share only b"jobs", but all keys between them have one more byte in common.
     longer = span[0][: len(shared) + 1]
     return longer if prefix_span(longer)[1] == span[1] else shared

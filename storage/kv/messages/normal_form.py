@@ -1,6 +1,6 @@
 """Folds a text so that its composed and decomposed spellings are equal. Entries depend on it, so it must never change.
 
-This is Unicode's canonical caseless match, with the normalization of Unicode 14.0, which Python 3.11 has. Unicode
+This is Unicode's canonical caseless match, with the normalization of Unicode 14.0. Unicode
 promises that no later version normalizes the characters of 14.0 differently. So `unicodedata` gets only those, and
 every version of Python gives the same result.
 """

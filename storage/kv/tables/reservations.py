@@ -34,7 +34,6 @@ from collections.abc import Collection, Iterable
 from contextlib import suppress
 from itertools import pairwise, takewhile
 from operator import itemgetter
-from os.path import commonprefix
 from typing import Annotated, Any, Final
 
 from msgspec import Meta, Struct, json
@@ -51,6 +50,7 @@ from storage.kv.state.records import value_of
 from storage.kv.tables.lookups import first_sort_key
 from storage.levels import FAIR_RESERVATIONS_LEVEL, ROW_RESERVATIONS_LEVEL
 from transport.util.decoding import UNDECODABLE
+from transport.util.text import common_prefix
 
 RESERVATIONS_MAX: Final = 128
 RESERVED_RANGES_MAX: Final = 100
@@ -547,7 +547,7 @@ def _fewer(ranges: list[Range]) -> list[Range]:
     if len(ranges) <= RESERVED_RANGES_MAX:
         return ranges
     # The longer the prefix that two neighbours share, the smaller the gap between them. The widest gaps are kept.
-    shared = [len(commonprefix([end, start])) for (_, end), (start, _) in pairwise(ranges)]  # noqa: RUF071 - no paths
+    shared = [len(common_prefix([end, start])) for (_, end), (start, _) in pairwise(ranges)]
     gaps = sorted(range(1, len(ranges)), key=lambda at: shared[at - 1])
     cuts = [0, *sorted(gaps[: RESERVED_RANGES_MAX - 1]), len(ranges)]
     return [(ranges[first][0], ranges[after - 1][1]) for first, after in pairwise(cuts)]

@@ -1,14 +1,19 @@
-"""Runs at each start of the Windows Python that `make laptops` installs, and works around a limit of Wine 8.
+"""Runs at each start of the Windows Python that `make laptops` installs, and works around limits of Wine 8."""
 
-There, a ZeroMQ socket with the option TCP_MAXRT never connects. Windows itself has that option.
-"""
+import _winapi
+import sys
 
-import zmq
+# Wine aborts in a query of WMI, and in CopyFile2. `platform` and `shutil` manage without these if they are missing.
+sys.modules["_wmi"] = None
+del _winapi.CopyFile2
+
+import zmq  # noqa: E402 - it imports `platform`
 
 _setsockopt = zmq.Socket.setsockopt
 
 
 def _setsockopt_for_wine(socket, option, value):
+    """Under Wine, a socket with the option TCP_MAXRT never connects. Windows itself has that option."""
     if option != zmq.TCP_MAXRT:
         _setsockopt(socket, option, value)
 

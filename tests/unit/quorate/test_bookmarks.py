@@ -135,7 +135,6 @@ async def test_a_block_that_did_not_reach_its_view_loses_no_write(behind):
         assert await version(board) == 3
 
 
-@pytest.mark.filterwarnings("ignore:.*multi-threaded.*fork:DeprecationWarning")
 async def test_queries_are_plain_in_a_process_that_was_forked_inside_a_block(behind):
     board, text = behind
     child = get_context("fork").Process(target=lambda: sys.exit(10 + asyncio.run(version(board))), daemon=True)

@@ -275,7 +275,8 @@ sys.modules["pytest"] = None
 import test_logins, test_mail
 
 def refuse(event, arguments):
-    is_source = event == "open" and str(arguments[0]).endswith((".py", ".pyc"))
+    # To print a traceback, Python parses its lines, and looks for a file of this last name if one is incomplete.
+    is_source = event == "open" and str(arguments[0]).endswith((".py", ".pyc", "<unknown>"))
     if event.startswith(("socket.__new__", "subprocess", "os.posix_spawn", "open")) and not is_source:
         print(event, arguments, flush=True)
         os._exit(1)

@@ -183,7 +183,7 @@ print(gc.isenabled(), {"narrow", "wide"} <= seen)
 
 @pytest.mark.slow
 def test_a_look_at_another_thread_survives_the_collector() -> None:
-    """A program's finalizers let other threads run, as this callback does.  Python 3.11 then crashed or hung."""
+    """A program's finalizers let other threads run, as this callback does. That must not crash the look."""
     command = [sys.executable, "-c", LOOKS_DURING_COLLECTIONS]
     run = subprocess.run(command, env=environment(), capture_output=True, text=True, timeout=30, check=False)
 

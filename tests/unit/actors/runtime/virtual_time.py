@@ -46,7 +46,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         return now
 
     async def shutdown_default_executor(self, *_limit: float) -> None:
-        """Without the time limit of Python 3.12 and later, to which this loop would jump."""
+        """Without asyncio's time limit, to which this loop would jump."""
         await super().shutdown_default_executor()
 
     def advance(self, seconds: float) -> None:

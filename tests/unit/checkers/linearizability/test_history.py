@@ -64,7 +64,7 @@ def test_a_history_survives_its_file(tmp_path: Path) -> None:
         (LINE.replace('"k"', "7"), "7 is no text"),
         (LINE.replace('"invoked_s": 0', '"invoked_s": "soon"'), "could not convert"),
         (LINE.replace('"invoked_s": 0', '"invoked_s": 1' + "0" * 400), "too large"),
-        ("[" * 100_000, "recursion"),
+        ("[" * 100_000, "Stack overflow"),
         ("\ufeff\x00", "."),
     ],
 )

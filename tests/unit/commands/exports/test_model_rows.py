@@ -162,7 +162,7 @@ def test_a_wrong_time_is_refused_unless_validation_is_skipped(has_pydantic):
 
 
 def test_a_validator_of_another_release_excuses_a_value():
-    converting = model_of(Annotated[HttpUrl, BeforeValidator("http://{}".format)])
+    converting = model_of(Annotated[HttpUrl, BeforeValidator(lambda host: f"http://{host}")])
     assert check_of(converting, model_of(HttpUrl)).misfit("a", row_with("a.example")).doubt
 
 

@@ -1,6 +1,6 @@
 """An annotation may name an import under `TYPE_CHECKING`, unless it is the type of stored data.
 
-From Python 3.14 on, a program needs no `from __future__` for that. tests/package runs this file on each Python.
+A program needs no `from __future__` for that. tests/package runs this file on each Python.
 """
 
 import sys
@@ -92,7 +92,7 @@ def work(done: Hidden) -> Hidden:
 FUTURE = "from __future__ import annotations"
 
 
-@pytest.fixture(params=[FUTURE, ""] if sys.version_info >= (3, 14) else [FUTURE], ids=lambda one: one[5:15] or "lazy")
+@pytest.fixture(params=[FUTURE, ""], ids=lambda one: one[5:15] or "lazy")
 def program(request, monkeypatch):
     module = ModuleType("annotated_program")
     monkeypatch.setitem(sys.modules, module.__name__, module)
@@ -216,8 +216,5 @@ def test_a_later_member_hides_no_type_of_its_name(hiding, client):
 
 
 def test_a_member_that_hides_a_local_type_gets_a_remedy(hiding):
-    """Earlier Pythons refuse this class themselves."""
-    with pytest.raises((TypeError, NameError)) as refusal:
+    with pytest.raises(TypeError, match=r"Shop\.prices .* import the type under another name"):
         hiding.local_class()
-    if sys.version_info >= (3, 14):
-        assert refusal.match(r"Shop\.prices .* import the type under another name")

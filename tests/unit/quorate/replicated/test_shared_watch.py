@@ -362,7 +362,6 @@ def test_a_loop_in_a_singleton_ends_with_its_lock_and_the_others_go_on(blocking_
     assert (seen, next(outside)) == ([Seat([0]), Seat([1]), LeaseLost], Seat([2]))
 
 
-@pytest.mark.filterwarnings("ignore:.*multi-threaded.*fork:DeprecationWarning")
 def test_a_forked_child_goes_on_with_a_loop_whose_answer_was_shared(blocking_hall: Hall) -> None:
     loops = [iter(blocking_hall.seat.watch(0)) for _ in range(2)]
     for value in (0, 1):

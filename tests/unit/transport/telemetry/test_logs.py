@@ -114,8 +114,8 @@ async def test_the_handler_applies_the_rules_to_other_libraries_lines(written: W
 
 @pytest.mark.parametrize(("code", "is_shown"), [("raise KeyError('hunter2')", True), ("raise KeyError(data)", False)])
 def test_code_without_source_shows_its_own_words_and_no_data(code: str, is_shown: bool) -> None:
-    """A frozen program, or one run by `python -c`, has no lines for its traceback."""
+    """A frozen program has no lines for its traceback."""
     names = {"data": "hunter2"}
     with pytest.raises(KeyError) as raised:
-        exec(code, names)
+        exec(compile(code, "<frozen program>", "exec"), names)
     assert ("hunter2" in trace_of(raised.value)) is is_shown

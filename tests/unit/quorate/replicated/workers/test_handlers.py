@@ -138,7 +138,6 @@ def count(client):
 
 
 @pytest.mark.slow_after(1)
-@pytest.mark.filterwarnings("ignore:.*multi-threaded.*fork:DeprecationWarning")
 @pytest.mark.parametrize("is_job", [True, False])
 def test_a_pool_that_forks_inside_the_work_serves_it_and_later_callers(quorate_servers, is_job):
     counts = SimpleQueue()

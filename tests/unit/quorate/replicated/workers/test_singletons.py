@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -130,7 +131,7 @@ def test_a_fenced_coroutine_cannot_write_from_another_loop_without_the_lock(quor
         with pytest.raises(RuntimeError, match="would block the event loop"):
             singleton.wait_until_lost()
         fenced = singleton.fenced(job)
-        assert asyncio.iscoroutinefunction(fenced)
+        assert inspect.iscoroutinefunction(fenced)
         with ThreadPoolExecutor(1) as pool:
             results.put(type(pool.submit(asyncio.run, fenced()).exception()))
 

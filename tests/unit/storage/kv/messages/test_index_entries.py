@@ -212,7 +212,7 @@ def test_the_entries_of_level_6_never_change() -> None:
 
 @pytest.mark.slow_after(2)
 def test_the_entries_of_level_7_never_change() -> None:
-    """Python 3.11 and 3.14 give this digest, although only 3.14 knows some of the letters and marks."""
+    """Every Python gives this digest, although each new one knows more letters and marks."""
     text = "".join(f"{chr(code)}\u0301\u0323" for code in range(0x20000)) + "".join(map(chr, range(0x30000)))
     assert sha256(fold_and_compose(text).encode(errors="surrogatepass")).hexdigest().startswith("79900092897185b8")
     definition = IndexDefinition([IndexPart(0, "caseless"), IndexPart(1, "each:caseless")])

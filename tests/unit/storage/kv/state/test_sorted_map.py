@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import random
 from collections.abc import Iterator
 
@@ -135,18 +134,6 @@ def test_a_range_is_found_without_a_scan_of_its_block_also_after_writes() -> Non
     assert [key for key, _ in queue.pairs(b"0", b"002")] == [b"001", b"001+"]
     assert len(compared) < 100
     assert list(copy.pairs(b"0", b"9")) == before
-
-
-def test_the_garbage_collector_does_not_see_the_pairs() -> None:
-    """A full collection over a million tracked objects stops the server for 100 ms and more."""
-    filled = SortedMap()
-    for number in range(5000):
-        filled.put(f"{number:05}".encode(), b"value")
-    list(filled.freeze())
-    filled.put(b"00000", b"changed under a view")
-
-    # From Python 3.14 on, the collector tracks every dict.
-    assert {gc.is_tracked(block.hot) for block in filled._blocks} == {gc.is_tracked({})}
 
 
 @pytest.mark.parametrize("count", [0, 1, BLOCK_PAIRS_MAX - 1, BLOCK_PAIRS_MAX, BLOCK_PAIRS_MAX + 1, 3000])

@@ -67,8 +67,9 @@ class Guardian:
         Linux.
         """
         # A signal that was ignored when we started stays ignored. nohup arranges that, and so does a shell for its
-        # background jobs.
-        self._heard = {number for number in HEARD if signal.getsignal(number) is not signal.SIG_IGN} | {signal.SIGCHLD}
+        # background jobs. But we always need SIGCHLD, and SIGTERM, which tells us that the lock is lost.
+        self._heard = {number for number in HEARD if signal.getsignal(number) is not signal.SIG_IGN}
+        self._heard |= {signal.SIGCHLD, signal.SIGTERM}
 
     def run(self, command: list[str], errno_fd: int) -> int:
         """Run the command; returns its exit code, or 128 + N if signal N has killed it.
@@ -80,6 +81,8 @@ class Guardian:
         """
         signal.pthread_sigmask(signal.SIG_BLOCK, HEARD)
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+        # macOS discards an ignored signal even while it is blocked.
+        inherited_sigterm = signal.signal(signal.SIGTERM, signal.SIG_DFL)
         keep_blocked_signals(HEARD)
         is_told_of_end = signal_at_parents_end(signal.SIGTERM)
         # If `lock` has died before the line above, no signal will report that.
@@ -88,6 +91,7 @@ class Guardian:
         # Run the command, and wait until it ends or a signal other than SIGCHLD arrives.
         self._command = os.fork()
         if self._command == 0:
+            signal.signal(signal.SIGTERM, inherited_sigterm)
             _exec_command(command, errno_fd)
         stop_signal = None
         while self._reap() and self._code is None and stop_signal is None:

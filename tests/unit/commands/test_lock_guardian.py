@@ -23,6 +23,7 @@ traps are set."""
 HELD_S = 3_600.0
 """Longer than any wait here."""
 DAY_S = 86_400
+IGNORING_SIGTERM = ["sh", "-c", """trap '' TERM; exec "$@" """, "sh"]
 PARENT = """
 import os, subprocess, sys
 me = sys.argv[1:]
@@ -104,8 +105,22 @@ def test_what_a_killed_command_has_started_ends_too() -> None:
         os.kill(int(ended.stdout), 0)
 
 
-def test_a_command_has_the_signals_as_they_were() -> None:
+def test_a_lost_lock_ends_a_command_that_was_started_with_sigterm_ignored() -> None:
+    """Otherwise the command would go on beside the next holder of the lock."""
+    line = guardian_line(str(os.getpid()), 0, 0, "sh", "-c", "echo started; exec sleep 600")
+    with subprocess.Popen([*IGNORING_SIGTERM, *line], stdout=subprocess.PIPE) as guardian:
+        try:
+            assert guardian.stdout.readline() == b"started\n"
+            guardian.terminate()
+            assert guardian.wait(DEADLINE_S) == 128 + signal.SIGKILL
+        finally:
+            guardian.kill()
+
+
+@pytest.mark.parametrize("starter", [[], IGNORING_SIGTERM])
+def test_a_command_has_the_signals_as_they_were(starter: list[str]) -> None:
     """What the guardian waits for is not kept from the command, and a pipe whose reader has gone ends it."""
-    line = guardian_line(str(os.getpid()), HELD_S, HELD_S, "grep", "Sig[BI]", "/proc/self/status")
-    here = subprocess.run(["grep", "Sig[BI]", "/proc/self/status"], capture_output=True, check=True).stdout
-    assert subprocess.run(line, check=True, capture_output=True, timeout=DEADLINE_S).stdout == here
+    command = ["grep", "Sig[BI]", "/proc/self/status"]
+    line = guardian_line(str(os.getpid()), HELD_S, HELD_S, *command)
+    here = subprocess.run([*starter, *command], capture_output=True, check=True).stdout
+    assert subprocess.run([*starter, *line], check=True, capture_output=True, timeout=DEADLINE_S).stdout == here

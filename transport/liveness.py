@@ -18,6 +18,7 @@ import zmq
 from attrs import define
 
 from transport.address import is_loopback
+from transport.system.descriptors import socket_of
 from transport.system.forks import OWN_KEEPCNT
 from transport.system.tcp import bytes_moved, keep_alive
 
@@ -107,7 +108,7 @@ class Stall:
 def stays_on_host(fd: int) -> bool:
     """Whether both ends of a connection are on this host, by their addresses."""
     try:
-        connection = net.socket(net.AF_INET, net.SOCK_STREAM, 0, fileno=fd)
+        connection = socket_of(fd)
     except OSError:
         return False
     try:

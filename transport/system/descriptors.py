@@ -78,7 +78,7 @@ def may_be_zmq_signal(descriptor: int) -> bool:
         return _name(descriptor) == "anon_inode:[eventfd]"
     if not is_socket(descriptor):
         return not stat.S_IFMT(os.fstat(descriptor).st_mode)  # an eventfd has no type
-    found = net.socket(fileno=descriptor)
+    found = socket_of(descriptor)
     try:
         return not found.getsockname()
     finally:

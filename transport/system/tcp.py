@@ -14,6 +14,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from transport.system import IS_LINUX
+from transport.system.descriptors import socket_of
 
 fcntl: Any = None
 termios: Any = None
@@ -71,7 +72,7 @@ def bytes_moved(fd: int) -> tuple[int, int]:
     # The descriptor may be closed by now, or belong to another connection. Wrong counts do no harm then, because the
     # caller soon learns that its connection has ended.
     try:
-        connection = net.socket(net.AF_INET, net.SOCK_STREAM, 0, fileno=fd)
+        connection = socket_of(fd)
     except OSError:
         return 0, 0
     try:

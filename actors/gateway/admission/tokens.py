@@ -93,7 +93,10 @@ class Tokens:
     @classmethod
     def load(cls, path: Path) -> Tokens:
         """Read them from a file.  Raises TokenFileError."""
-        return cls(read_grants(path), path)
+        # This notes the file's state before the file is read, so that `look` notices an edit in between.
+        tokens = cls([], path)
+        tokens._take(read_grants(path))
+        return tokens
 
     def reload(self) -> None:
         """Make the next `look` read the file, changed or not."""

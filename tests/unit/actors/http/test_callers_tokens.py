@@ -174,6 +174,25 @@ def test_a_token_is_made_once_and_its_hash_kept(tmp_path: Path) -> None:
     assert [one.prefixes for one in read_grants(file)] == [["x/\\"], [""]]
 
 
+async def test_a_token_that_is_revoked_while_the_server_loads_its_file_ends(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    file = tmp_path / "tokens.toml"
+    token = typed("tokens", "generate", str(file), "--name", "first").out.strip()
+
+    def read_and_revoke(path: Path) -> list[TokenGrant]:
+        grants = read_grants(path)
+        path.write_text("token = []\n")
+        return grants
+
+    with monkeypatch.context() as patch:
+        patch.setattr("actors.gateway.admission.tokens.read_grants", read_and_revoke)
+        tokens = Tokens.load(file)
+    for _ in range(2):
+        await tokens.look()
+    assert tokens.grant(f"Bearer {token}") is None
+
+
 def test_no_token_makes_its_file_too_large_to_be_read(tmp_path: Path) -> None:
     """Every server that is started with the file would refuse it, and all its tokens with it."""
     file = tmp_path / "tokens.toml"

@@ -88,8 +88,11 @@ class _Parser:
             raise PatternError(f"a pattern can have at most {PATTERN_CHARS_MAX} characters, not {len(text)}")
         self._whole = text
         self._text = text.removeprefix("^")
-        if self._text.endswith("$") and not self._text.endswith("\\$"):
-            self._text = self._text[:-1]
+        # A final $ is an anchor, unless an odd number of backslashes escapes it.
+        unanchored = self._text.removesuffix("$")
+        backslashes = len(unanchored) - len(unanchored.rstrip("\\"))
+        if backslashes % 2 == 0:
+            self._text = unanchored
         self._at = 0
 
     def whole(self) -> _Piece:

@@ -194,12 +194,15 @@ class LogTap(logging.Handler):
                 feed.add(entry)
 
     def _lease(self, level: str, for_s: float) -> None:
-        """Keep the logger at this level, or below it, for so long from now."""
+        """Keep the logger at this level, or below it, for at least so long from now."""
         loop = asyncio.get_running_loop()
+        until = loop.time() + for_s
         lease = self._leases.pop(level, None)
         if lease is not None:
+            # Another client may be in a longer poll.
+            until = max(until, lease.when())
             lease.cancel()
-        self._leases[level] = loop.call_later(for_s, self._release, level)
+        self._leases[level] = loop.call_at(until, self._release, level)
         level_override(self._name).add((self, level), NUMBERS[level])
 
     def _release(self, level: str) -> None:

@@ -41,6 +41,8 @@ def test_it_means_what_the_library_says(pattern: str, text: str) -> None:
         ("", "", True),
         (".*", "", True),
         (r"a\$", "a$", True),
+        (r"a\\$", "a\\", True),
+        (r"a\\\$", "a\\$", True),
         ("a**", "aaa", True),
     ],
 )

@@ -103,6 +103,23 @@ def test_a_finer_level_lasts_as_long_as_somebody_asks(stderr: Stderr) -> None:
     play()
 
 
+def test_a_short_poll_does_not_end_the_level_of_a_long_one(stderr: Stderr) -> None:
+    @story
+    async def play() -> None:
+        tap = LogTap("run", NAME)
+        tap.open()
+        long_poll = asyncio.create_task(tap.read("debug", "", 10 * LEASE_S))
+        await asyncio.sleep(1)
+        await tap.read("debug", "", 0)
+        await asyncio.sleep(2 * LEASE_S)
+        log(logging.DEBUG, "fine")
+        page = await long_poll
+        tap.close()
+        assert texts(page) == ["fine"]
+
+    play()
+
+
 def test_two_servers_of_one_process_share_the_logger(stderr: Stderr) -> None:
     """Each may be followed at a finer level; the first to end takes nothing from the other."""
 

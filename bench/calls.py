@@ -40,7 +40,7 @@ from itertools import groupby
 from pathlib import Path
 from statistics import median
 from threading import BrokenBarrierError
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from bench import pages
 from bench.adapters.quorate_shop import QuorateShop
@@ -52,8 +52,6 @@ from bench.needs import postgres_version, require
 from bench.reports.calls import CallsResult, Comparison, Run, table
 from bench.workloads.shop import ARTICLES, PART_KINDS, PARTS, Calls, Door, carry_out
 from tests.ports import free_ports
-
-T = TypeVar("T")
 
 QUORATE: Final = "Quorate"
 POSTGRES: Final = "PostgreSQL"
@@ -246,7 +244,7 @@ class Testbed:
         return Run(len(times_s) / took_s, median(times_s), max(times_s))
 
 
-def alternate(loads: Mapping[T, Callable[[], Run]], rounds: int) -> tuple[list[Run], list[Run]]:
+def alternate[T](loads: Mapping[T, Callable[[], Run]], rounds: int) -> tuple[list[Run], list[Run]]:
     """The runs of a load and of its baseline. Every other round begins with the baseline."""
     runs: dict[T, list[Run]] = {load: [] for load in loads}
     for number in range(rounds):
@@ -278,7 +276,7 @@ def compare(rows: list[Row], rounds: int, seconds: float) -> CallsResult:
     return result
 
 
-def run_command(
+def run_command[T](
     description: str,
     rows: Mapping[str, T],
     measure: Callable[[list[T], int, float], CallsResult],

@@ -82,7 +82,7 @@ async def _first_write(store: Store) -> tuple[str, float]:
     async def attempt(key: str) -> None:
         try:
             await store.put(key)
-        except (QuorateError, aiohttp.ClientError):
+        except QuorateError, aiohttp.ClientError:
             return
         if not written.done():
             written.set_result((key, loop.time()))

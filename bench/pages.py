@@ -13,7 +13,6 @@ import sys
 from collections.abc import Callable, Mapping
 from operator import attrgetter
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
@@ -30,8 +29,6 @@ from bench.reports.replicated import ReplicatedResult
 from bench.reports.replicated import table as replicated_table
 from bench.reports.serf import SerfResult
 from bench.reports.serf import tables as serf_tables
-
-T = TypeVar("T")
 
 PAGE = "internals/performance.md"
 STALLS_PAGE = "../bench/README.md"
@@ -125,7 +122,7 @@ def keep(result: msgspec.Struct, path: Path) -> None:
     path.write_bytes(msgspec.json.format(msgspec.json.encode(result)) + b"\n")
 
 
-def read(path: Path, kind: type[T]) -> T:
+def read[T](path: Path, kind: type[T]) -> T:
     """A result that was kept."""
     return msgspec.json.decode(path.read_bytes(), type=kind)
 

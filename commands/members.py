@@ -156,7 +156,7 @@ def watch(remote: Remote, choose: Choose, view: Callable[[list[Row]], str]) -> N
         while True:
             try:
                 rows, failures = choose(follower.ask("members")), 0
-            except (Overloaded, RequestFailed):
+            except Overloaded, RequestFailed:
                 # The server may be restarting an actor.
                 failures += 1
                 if failures > FAILURES_MAX:

@@ -34,7 +34,7 @@ def methods(remote: Remote, instances: bool) -> None:
     with remote.client() as client:
         try:
             report = client.call("methods.instances" if instances else "methods")
-        except (BadRequest, Refused):
+        except BadRequest, Refused:
             release = client.call("version")["version"]  # This fails too if the key file is the problem.
             raise Refused(
                 f"this server runs Quorate {release}, which does not keep these statistics. Upgrade it, or choose "

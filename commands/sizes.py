@@ -23,7 +23,7 @@ def sizes(remote: Remote, instances: bool) -> None:
     with remote.client() as client:
         try:
             report = client.call("sizes.instances" if instances else "sizes")
-        except (BadRequest, Refused):
+        except BadRequest, Refused:
             release = client.call("version")["version"]  # This fails too if the key file is the problem.
             raise Refused(
                 f"this server runs Quorate {release}, which cannot estimate these sizes. Upgrade it, or choose "

@@ -17,11 +17,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Coroutine
 from contextlib import asynccontextmanager
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from transport.client.errors import Unreachable
-
-T = TypeVar("T")
 
 
 class _Waiter(NamedTuple):
@@ -44,7 +42,7 @@ class Cleanup:
         """The task behind each unfinished future of `hold`."""
         self._waiters: set[_Waiter] = set()
 
-    def start(self, release: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def start[T](self, release: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Run a release in a task of its own, with the caller's context.  Wait for it with `outcome`, or not at all."""
         task = asyncio.create_task(release)
         self._releases.add(task)
@@ -133,7 +131,7 @@ def cleanup_of(machine: object) -> Cleanup:
     return getattr(machine, "_cleanup", _WITHOUT_CLIENT)
 
 
-async def outcome(task: asyncio.Task[T]) -> T:
+async def outcome[T](task: asyncio.Task[T]) -> T:
     """Wait for a task's result, and let the task go on if the caller is cancelled.
 
     `asyncio.shield` would do that too, but it may log a later failure of the task.

@@ -22,7 +22,7 @@ from multiprocessing.spawn import import_main_path
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from types import FrameType
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from attrs import evolve, frozen
 
@@ -31,7 +31,6 @@ from storage.levels import LEVEL
 from storage.state_machine import SNAPSHOT_CHUNK_BYTES_MAX, Levelled, StateMachine, Timed, snapshot_of
 from transport.util.text import common_prefix
 
-T = TypeVar("T")
 Factory = Callable[[], StateMachine]
 Seen = dict[str, bytes]
 """The results, answers and snapshots of a run, in order, by their description."""
@@ -215,7 +214,7 @@ def _new(factory: Factory) -> StateMachine:
     return machine
 
 
-def _call(what: str, method: Callable[[Any], T], argument: object) -> T:
+def _call[T](what: str, method: Callable[[Any], T], argument: object) -> T:
     """Call the program's code, and turn its error into an AssertionError that names the step."""
     try:
         return method(argument)

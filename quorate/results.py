@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 from quorate.errors import Compacted, Conflict, StoredDuplicate, StoreFull
 from storage.kv.messages.protocol import Failed, decode_result
 from transport.client.errors import NO_ROOM, BadRequest, ClientError, NotFound, Refused, RequestFailed, TooLarge
 from transport.frozen_texts import NOT_UNIQUE
 
-T = TypeVar("T")
-
 _NO_STORE = "the cluster runs a different state machine than the key-value store. Run `quorate info` to see which"
 
 
-def result_of(encoded: bytes, kind: type[T]) -> T:
+def result_of[T](encoded: bytes, kind: type[T]) -> T:
     """Decode an answer of the store.  Raises its error, if it is one."""
     try:
         result = decode_result(encoded)

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import Final
 from warnings import warn
-
-T = TypeVar("T", bound="NeedsStart")
 
 _unstarted: Final[dict[int, str]] = {}
 """The warning for each object that has not been started, by the object's `id`."""
@@ -27,7 +25,7 @@ class NeedsStart:
             warn(warning, RuntimeWarning, stacklevel=2)
 
 
-def expect_start(made: T, name: str, remedy: str) -> T:
+def expect_start[T: "NeedsStart"](made: T, name: str, remedy: str) -> T:
     """Warn if the program drops the object that the function `name` has made, unless `note_start` comes first."""
     _unstarted[id(made)] = f"{name}() was never started, so it did nothing. Write {remedy}"
     return made

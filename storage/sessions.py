@@ -37,7 +37,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, repeat
 from math import ceil
 from struct import Struct
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 from attrs import frozen
@@ -92,7 +92,6 @@ from transport.util.decoding import UNDECODABLE, Decode, decoder
 Record = tuple[bytes, int, dict[int, bytes | Failure]]
 """A session's id, its first unacknowledged sequence (`below`), and its outcomes by their sequence."""
 
-_Gathered = TypeVar("_Gathered")
 _MAGIC: Final = b"QSM2"
 _HEADER: Final = Struct(">4sQQ")
 _NUMBER: Final = Struct(">I")
@@ -132,9 +131,9 @@ def _short_records(records: Iterable[Record]) -> Iterator[Record]:
         yield name, below, some
 
 
-def read_sessions(
-    chunks: Iterable[bytes], gather: Callable[[Iterator[Record]], _Gathered]
-) -> tuple[int, int, _Gathered, Iterator[bytes]]:
+def read_sessions[Gathered](
+    chunks: Iterable[bytes], gather: Callable[[Iterator[Record]], Gathered]
+) -> tuple[int, int, Gathered, Iterator[bytes]]:
     """The last session's number, the log's time, the sessions, and the chunks after them. Raises BadSnapshotError.
 
     gather: takes all sessions while they are read, as `list` does.

@@ -9,7 +9,7 @@ from __future__ import annotations
 import errno
 from collections.abc import Callable, Iterable
 from inspect import isasyncgenfunction, isgeneratorfunction
-from typing import Final, Protocol, TypeVar, runtime_checkable
+from typing import Final, Protocol, runtime_checkable
 
 from storage.errors import DamagedPageError
 from transport.frozen_texts import MACHINE_RAISED
@@ -23,8 +23,6 @@ _SHORTAGES: Final = frozenset(
     {errno.ENOMEM, errno.ENOBUFS, errno.EAGAIN, errno.EMFILE, errno.ENFILE}
     | {errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EROFS, errno.EIO}
 )
-
-Method = TypeVar("Method", bound=Callable[..., Iterable[bytes]])
 
 
 @public
@@ -61,7 +59,7 @@ class StateMachine(Protocol):
 
 
 @public
-def frozen_view(snapshot: Method) -> Method:
+def frozen_view[Method: Callable[..., Iterable[bytes]]](snapshot: Method) -> Method:
     """Decorate the `snapshot` of a large state, so that the server can apply commands while it reads the chunks.
 
     The chunks must still show the state at the time of the call, so return a copy, or parts that no command changes.

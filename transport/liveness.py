@@ -113,7 +113,7 @@ def stays_on_host(fd: int) -> bool:
         return False
     try:
         here, there = connection.getsockname()[0], connection.getpeername()[0]
-    except (OSError, IndexError):  # the descriptor is closed, or another one's
+    except OSError, IndexError:  # the descriptor is closed, or another one's
         return False
     finally:
         connection.detach()

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from enum import StrEnum
-from typing import Annotated, Any, Final, Generic, TypeVar
+from typing import Annotated, Any, Final
 
 import msgspec
 from msgspec import Struct
@@ -249,13 +249,12 @@ def encode_outcomes(outcomes: Sequence[Outcome]) -> bytes:
 
 # --- stale reads ------------------------------------------------------------------------------------------------------
 
-T = TypeVar("T")
 
 AGE_UNKNOWN_MS: Final = -1
 
 
 @public
-class Stale(Struct, Generic[T], frozen=True):
+class Stale[T](Struct, frozen=True):
     """An answer from one server's own copy.
 
     `age_s` says how many seconds ago the copy was known to be up to date. A follower learns that when it hears from the

@@ -23,7 +23,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 import msgspec
 from msgspec import Meta, Struct
@@ -37,8 +37,6 @@ LENGTH_BYTES = _LENGTH.size
 _HEADER_BYTES_MAX = 2 ** (8 * LENGTH_BYTES) - 1
 HEAD_BYTES_MAX = LENGTH_BYTES + _HEADER_BYTES_MAX
 """This much of a frame is enough for `unpack` to return its header."""
-
-T = TypeVar("T")
 
 
 class WireError(Exception):
@@ -109,7 +107,7 @@ _decode_header = msgspec.msgpack.Decoder(Header).decode
 _decode_any = msgspec.msgpack.Decoder().decode
 
 
-def message(
+def message[T](
     kind: str, *, urgent: bool = False, retry: bool = True, owed: bool = False, lazy: bool = False
 ) -> Callable[[type[T]], type[T]]:
     """Register a frozen class, a msgspec Struct as a rule, as the message behind `kind`.

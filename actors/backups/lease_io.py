@@ -18,7 +18,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -50,7 +50,6 @@ ANSWER_MAX_S: Final = 4.0
 _NO_VERSION: Final = f'"{0:032}"'
 """A well-formed version that no file has, for `probe`."""
 
-T = TypeVar("T")
 Change = Callable[[OwnershipLease, Sequence[Backup]], OwnershipLease]
 """Alters the lease that a claim is about to write, given the target's bases. For example, it gives out a backup's
 number."""
@@ -172,7 +171,7 @@ class LeaseClient:
                     return not (overwrites or await is_taken(data, _NO_VERSION))
         return None
 
-    async def retry(self, attempt: Callable[[], Awaitable[T]]) -> T:
+    async def retry[T](self, attempt: Callable[[], Awaitable[T]]) -> T:
         """Repeat an attempt that gets no answer, each time with twice the patience."""
         while True:
             began = self._context.now()

@@ -12,7 +12,7 @@ import asyncio
 import threading
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from actors.config import CONSOLE_PORTS
 from actors.console.ports import CONSOLE_HOST, check_console_ports
@@ -32,7 +32,6 @@ START_TIMEOUT_S = 25.0
 """An overloaded machine can need over ten seconds to import aiomonitor, and a failed start ends the server."""
 OPERATION_TIMEOUT_S = 2.0
 
-T = TypeVar("T")
 
 log = logger("quorate.console")
 
@@ -89,7 +88,7 @@ class ConsoleActor(Actor):
         return NodeMonitor(loop, self._server, CONSOLE_HOST, self._first_port, self.operate, self._is_for_own_user)
 
 
-async def in_thread(function: Callable[..., T], *args: Any, timeout_s: float) -> T:
+async def in_thread[T](function: Callable[..., T], *args: Any, timeout_s: float) -> T:
     """Run a blocking function in a daemon thread.  Raises TimeoutError when it does not end in time.
 
     `asyncio.to_thread` will not do, because the process waits for those threads when it exits, and a console that hangs

@@ -124,7 +124,7 @@ def complete_actor(context: click.Context, parameter: click.Parameter, incomplet
         return []
     try:
         rows = monitor.on_server_loop("actors.list", {}).result(timeout=0.5)
-    except (TimeoutError, QuorateError, AskError):
+    except TimeoutError, QuorateError, AskError:
         return []
     names = [f"{row['name']}@{row['incarnation']}" for row in rows]
     return [name for name in names if name.startswith(incomplete)]

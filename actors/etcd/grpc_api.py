@@ -199,7 +199,7 @@ class GrpcApi:
                     await self._unary(call, method, caller)
                 else:
                     await self._stream(call, method, caller)
-        except (asyncio.CancelledError, EtcdError):
+        except asyncio.CancelledError, EtcdError:
             # The call has won a lock, but its answer could not be sent.  Its client would never release the lock.
             if caller.give_back:
                 caller.give_back()

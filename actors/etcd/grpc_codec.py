@@ -41,7 +41,7 @@ class Codec:
         self._items = 0
         try:
             return self._read(self._request.FromString(data))
-        except (DecodeError, UnicodeError):
+        except DecodeError, UnicodeError:
             raise EtcdError(INVALID_ARGUMENT, f"quorate: the message is not a valid {self._request.__name__}") from None
         except ValueError as error:  # a number that its enumeration does not have
             raise EtcdError(INVALID_ARGUMENT, f"quorate: {error}") from None

@@ -53,6 +53,6 @@ class Health:
 def _service_in(message: bytes) -> str:
     try:
         request: Any = _Request.FromString(message)
-    except (DecodeError, UnicodeError):
+    except DecodeError, UnicodeError:
         raise EtcdError(errors.INVALID_ARGUMENT, "quorate: the message is not a valid HealthCheckRequest") from None
     return str(request.service)

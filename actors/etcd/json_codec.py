@@ -156,7 +156,7 @@ def _read_bytes(given: Any) -> bytes:
     """Decode base64. It may also have the URL-safe alphabet, line breaks or no padding, which takes longer."""
     try:
         return a2b_base64(given, strict_mode=True)
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         text = _read_exactly(str, "base64", given).translate(_URL_SAFE)
     try:
         return a2b_base64(text + "=" * (-len(text) % 4), strict_mode=True)

@@ -12,12 +12,9 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from actors.gateway.admission.budget import Slots
-
-Request = TypeVar("Request")
-Result = TypeVar("Result")
 
 _ITEMS_PER_YIELD: Final = 256
 """Requests that one stream begins, and results that it yields, before it lets other tasks run."""
@@ -32,7 +29,7 @@ class Pipeline:
         self._ahead_max = ahead_max
         self._slots = Slots()
 
-    async def results(
+    async def results[Request, Result](
         self, client: str, requests: AsyncIterator[Request], handle: Callable[[Request], Coroutine[Any, Any, Result]]
     ) -> AsyncGenerator[Result]:
         """Run `handle` for each request of a stream, and yield the results in the order of the requests.

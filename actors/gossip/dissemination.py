@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from itertools import islice
 from math import inf
-from typing import TYPE_CHECKING, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
@@ -40,10 +40,8 @@ AHEAD: Final = 5
 RECORDS_PER_PART: Final = 500
 """The most records in one message. A larger state travels in parts, each of which can be merged without the others."""
 
-T = TypeVar("T")
 
-
-class _BroadcastQueue(Generic[T]):
+class _BroadcastQueue[T]:
     """A queue of broadcasts with limited retransmissions, the least sent first (memberlist's order)."""
 
     def __init__(self, members: MemberTable, config: GossipConfig) -> None:

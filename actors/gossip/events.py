@@ -15,7 +15,7 @@ events that B lacks. Missed queries are not made up for.
 from __future__ import annotations
 
 from math import inf
-from typing import TYPE_CHECKING, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from msgspec import Struct
 from msgspec.structs import astuple, replace
@@ -59,8 +59,6 @@ ASKED_MAX: Final = 64
 OPEN_MAX: Final = 512
 """Queries of others that this server may still answer."""
 QUERIES_PER_MESSAGE: Final = 64
-
-T = TypeVar("T")
 
 
 class DispatchError(ValueError):
@@ -376,7 +374,7 @@ def _matches_filters(query: UserQuery, record: MemberRecord) -> bool:
     return all(name in record.tags and compiled(value).matches(record.tags[name]) for name, value in query.tags.items())
 
 
-class Recent(Generic[T]):
+class Recent[T]:
     """The latest items of a kind by Lamport time, so that nothing is heard twice.
 
     An eviction raises the floor to the item's Lamport time, and items at or below the floor are ignored.  So the limits

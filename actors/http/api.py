@@ -658,7 +658,7 @@ def _ttl_ms(request: web.Request) -> int:
     text = request.query.get("ttl", str(TTL_S))
     try:
         ttl_ms = round(float(text) * 1000)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         # The check of the range below refuses this, with the same message.
         ttl_ms = 0
     if not TTL_MIN_MS <= ttl_ms <= TTL_MAX_MS:

@@ -118,7 +118,7 @@ class MembershipPolicy:
     backs_up: bool = False
 
     @classmethod
-    def of(cls, config: NodeConfig) -> "MembershipPolicy":
+    def of(cls, config: NodeConfig) -> MembershipPolicy:
         """The policy in a server's settings."""
         timing = config.raft_timing
         # With --auto-recover, a server that is cut off may restore the backups into a new cluster once the ownership

@@ -20,7 +20,7 @@ does the work behind a context.
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from msgspec import Struct
 
@@ -289,8 +289,6 @@ class Timer:
 
 # --- the actor ---
 
-F = TypeVar("F", bound="Callable[..., Any]")
-T = TypeVar("T")
 
 _HANDLES = "_quorate_handles"
 """The attribute of a handler that holds its message classes."""
@@ -328,7 +326,7 @@ class Sender(Struct, frozen=True, gc=False):
         return not self.address and self.routing_id is None
 
 
-def handles(*classes: type) -> Callable[[F], F]:
+def handles[F: Callable[..., Any]](*classes: type) -> Callable[[F], F]:
     """Mark a method as the handler of messages of these classes: `def f(self, msg, sender: Sender)`."""
 
     def register(method: F) -> F:
@@ -431,7 +429,7 @@ class Context:
         """Run a task that is cancelled when this incarnation ends.  Its exception is a crash of the actor."""
         return self._life.spawn(coro, name)
 
-    def from_thread(self, callback: Callable[[T], None]) -> Callable[[T], None]:
+    def from_thread[T](self, callback: Callable[[T], None]) -> Callable[[T], None]:
         """Wrap `callback` in a function that another thread may call, and that has the callback run on the event loop.
 
         The callback is dropped if this incarnation has ended by then. If it raises an exception, the actor crashes.

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 if TYPE_CHECKING:
     from actors.runtime.actor import Context
 
-Job = Generator[Callable[[], object], None, None]
+Job = Generator[Callable[[], object]]
 
 _POLL_S: Final = 0.002
 

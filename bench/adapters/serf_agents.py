@@ -47,7 +47,7 @@ class SerfAgents(Membership):
             try:
                 self._rpc[index] = SerfRpc(self.port(index) + 1)
                 return
-            except (OSError, SerfRpcError):
+            except OSError, SerfRpcError:
                 self._servers[index].check_running()
                 if time.monotonic() > deadline:
                     raise

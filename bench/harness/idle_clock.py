@@ -16,9 +16,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, TypeVar
-
-T = TypeVar("T")
+from typing import Final
 
 STEP_NS: Final = 10_000_000
 LONG_STEP_NS: Final = 50_000_000
@@ -50,7 +48,7 @@ class IdleClock:
             self._passed_ns.value += min(left_ns, LONG_STEP_NS)
         self._wait_until_idle()
 
-    def during(self, work: Callable[[], T]) -> T:
+    def during[T](self, work: Callable[[], T]) -> T:
         """Call a function that waits for the processes, and let time pass whenever they wait too."""
         result: Future[T] = Future()
 
@@ -86,5 +84,5 @@ def _is_busy(thread: Path) -> bool:
     """Whether a thread runs, waits for a processor, or waits for the disk."""
     try:
         return (thread / "stat").read_bytes().rpartition(b") ")[2].startswith((b"R", b"D"))
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False

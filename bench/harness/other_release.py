@@ -10,18 +10,15 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TypeVar
 
 from msgspec import json
 
 from bench.needs import MODULES
 from bench.side_by_side import ROOT, checkout_of
 
-T = TypeVar("T")
-
 
 @contextmanager
-def workload_with(source: str, folder: Path, answer_type: type[T], *module: str) -> Iterator[Callable[[str], T]]:
+def workload_with[T](source: str, folder: Path, answer_type: type[T], *module: str) -> Iterator[Callable[[str], T]]:
     """Start a module with its arguments, and yield a function that sends it a line and decodes its answer."""
     code, checkout = folder / "code", checkout_of(source, folder)
     for package in (*(checkout / name for name in MODULES), ROOT / "bench", ROOT / "tests"):

@@ -18,7 +18,7 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from msgspec import Struct, convert, structs
 from tenacity import Retrying, retry_if_exception_type, stop_after_attempt, stop_after_delay, wait_fixed
@@ -45,7 +45,6 @@ from transport.util.text import escaped
 if TYPE_CHECKING:
     from transport.client.one_server import OneServerClient
 
-T = TypeVar("T")
 
 FAILOVER_S: Final = 15.0
 """How long a step is tried beyond --timeout."""
@@ -96,7 +95,7 @@ class ClusterConnection:
         others = [row["address"] for row in rows if row["status"] == "alive"]
         self._addresses = [*dict.fromkeys([self.server.address, *others])]
 
-    def ask(self, question: Callable[[OneServerClient], T], patience_s: float = FAILOVER_S) -> T:
+    def ask[T](self, question: Callable[[OneServerClient], T], patience_s: float = FAILOVER_S) -> T:
         """Put a question to one server after another, and return the first answer.
 
         Each server is tried at least once. Unless `patience_s` is 0, we go on for that long beyond --timeout.

@@ -163,7 +163,7 @@ class ShapeReader:
         """The stored spelling of a key as a person writes it; None if the table can have no such key."""
         try:
             return self._keys.encode_typed(typed) if self._keys else None
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             return None
 
     def _has_note(self, how: str, place: str) -> bool:
@@ -343,7 +343,7 @@ class ShapeReader:
             }
             # Making a decoder raises now if msgspec does not support the constraints for this type.
             return msgspec.json.Decoder(Annotated[plain, Meta(**limits)]).type  # type: ignore[arg-type]
-        except (TypeError, ValueError, re.error):  # Only Pydantic has this constraint.
+        except TypeError, ValueError, re.error:  # Only Pydantic has this constraint.
             return plain
 
     def _record(self, name: str, tags: Collection[str], *, is_lax: bool) -> Any:

@@ -271,7 +271,7 @@ def _in_utc(text: str) -> tuple[str, str] | None:
     day, clock, fraction, offset = found.groups("")
     try:
         whole = datetime.fromisoformat(f"{day or _ANY_DAY}{clock}{offset}").astimezone(UTC).isoformat()[:19]
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None
     if not (day or whole.startswith(_ANY_DAY)):
         return None

@@ -13,7 +13,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Seque
 from contextlib import AbstractAsyncContextManager, suppress
 from io import BytesIO
 from itertools import chain, islice
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import aiohttp
 import msgspec
@@ -40,8 +40,6 @@ NO_SUCH_METHOD: Final = 12
 _UNAUTHENTICATED: Final = 16
 _TRANSIENT: Final = {1, 2, 4, 13, 14}
 """gRPC's codes for cancelled, unknown, too late, internal and unavailable."""
-
-T = TypeVar("T")
 
 
 @frozen
@@ -296,7 +294,7 @@ def _reason(error: Exception) -> str:
     return str(error.os_error if isinstance(error, aiohttp.ClientConnectorError) else error)
 
 
-async def for_each(items: Iterable[T], do: Callable[[T], Awaitable[object]]) -> None:
+async def for_each[T](items: Iterable[T], do: Callable[[T], Awaitable[object]]) -> None:
     """Await `do` for each item, for up to IN_FLIGHT items at a time. Errors come in an ExceptionGroup."""
     waiting = iter(items)
 

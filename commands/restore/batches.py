@@ -441,7 +441,7 @@ async def _choose_put(client: Client, survey: BackupSummary) -> _PutBatch:
     if not survey.has_deadlines:
         try:
             has_deadlines = (await _deadlines(client)).count > 0
-        except (EtcdError, BadRequest, Refused, RequestFailed):  # A program's own store may not know this query.
+        except EtcdError, BadRequest, Refused, RequestFailed:  # A program's own store may not know this query.
             has_deadlines = False
         if not has_deadlines:
             return partial(_put, client)

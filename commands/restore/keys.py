@@ -180,7 +180,7 @@ def holds_only_locks(read: Callable[[bytes], bytes]) -> bool:
             try:
                 # Only etcd's view of a key has its lease.  It is empty if the lock was released just now.
                 now = etcd_result(read(encode(RangeRequest(key_bytes(found.key), keys_only=True)))).kvs
-            except (EtcdError, BadRequest, Refused):
+            except EtcdError, BadRequest, Refused:
                 return False  # A program's own store may not answer etcd's queries, so we cannot tell.
             if not all(item.lease and is_lock(item.key, item.lease) for item in now):
                 return False

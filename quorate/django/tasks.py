@@ -30,7 +30,7 @@ from functools import cache, partial
 from inspect import iscoroutinefunction
 from threading import Timer
 from time import monotonic
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Self
 
 import django
 from asgiref.sync import async_to_sync
@@ -62,7 +62,6 @@ if django.VERSION < (6,):
 else:
     from django.tasks.backends.base import BaseTaskBackend
 
-T = TypeVar("T")
 
 _log = logger("quorate.django.tasks", with_error_texts)
 
@@ -178,7 +177,7 @@ class TaskBackend(BaseTaskBackend):
     def get_result(self, result_id: str) -> Any:
         try:
             row = self._find(str(result_id))
-        except (TooLarge, ValueError):  # An id often comes from a URL, so it may be too long or malformed for a key.
+        except TooLarge, ValueError:  # An id often comes from a URL, so it may be too long or malformed for a key.
             row = None
         if row is None:
             raise self._library.exceptions.TaskResultDoesNotExist(result_id)
@@ -392,7 +391,7 @@ class TaskBackend(BaseTaskBackend):
         return result
 
 
-def _through_outage(call: Callable[[], T]) -> T:
+def _through_outage[T](call: Callable[[], T]) -> T:
     """Repeat a call until the cluster answers. In a task, the loss of the item ends the wait with `LeaseLost`."""
     return Retrying(retry=retry_if_exception(is_transient), wait=wait_fixed(0.1))(call)
 

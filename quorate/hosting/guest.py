@@ -97,7 +97,7 @@ def find_run(own: NodeConfig | str | PathLike[str] | None) -> Guest | None:
         given = set(settings.pop("given"))
         # The note has values only for the settings that a client needs. Of the others, `given` has just the names.
         served = evolve(DEFAULTS, **settings)
-    except (ValueError, TypeError, KeyError, AttributeError):
+    except ValueError, TypeError, KeyError, AttributeError:
         raise ConfigError(
             f"{VARIABLE} has a value that `quorate run` did not set. Remove that variable from your environment"
         ) from None

@@ -106,6 +106,6 @@ def process_name(pid: int | str) -> str | None:
     """A process's id with its start time, since ids are used again; None if it has ended."""
     try:
         facts = facts_of(int(pid))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return None if facts is None or facts.is_zombie else f"{pid}-{facts.started}"

@@ -21,7 +21,7 @@ from __future__ import annotations
 from asyncio import wrap_future
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 from quorate.bookmarks import BLOCK, BookmarkedCall, BookmarkScope, doubt_bookmarks
 from quorate.client import Client
@@ -35,10 +35,8 @@ from quorate.replicated.own_writes import record_possible_write
 from quorate.sync_client import SyncClient
 from transport.client.errors import OutcomeUnknown
 
-R = TypeVar("R")
 
-
-def run_at_bookmark(backend: Backend, call: Invocation[R]) -> R:
+def run_at_bookmark[R](backend: Backend, call: Invocation[R]) -> R:
     """Run a call at the caller's bookmark, if there is one, and move that bookmark on."""
     # On an asyncio client, this wait would block the loop that has to end it. `backend.run` refuses such a client.
     if STARTS.get() and isinstance(backend.client, SyncClient):
@@ -56,7 +54,7 @@ def run_at_bookmark(backend: Backend, call: Invocation[R]) -> R:
         raise
 
 
-async def run_at_bookmark_async(backend: Backend, call: Invocation[R]) -> R:
+async def run_at_bookmark_async[R](backend: Backend, call: Invocation[R]) -> R:
     """The same from asyncio."""
     if STARTS.get():
         for start in starts_of(backend.client):
@@ -108,7 +106,7 @@ def _begin_at_bookmark(client: Client | None, scope: BookmarkScope, call: Invoca
     return bookmarked
 
 
-def _advance_bookmark(client: Client | None, bookmarked: BookmarkedCall, outcome: CallOutcome[R]) -> R:
+def _advance_bookmark[R](client: Client | None, bookmarked: BookmarkedCall, outcome: CallOutcome[R]) -> R:
     """Move the bookmark to the call's revision, and return the call's value."""
     # A run that `runs_once`, such as a `transaction` block, has the revision 0 if it has made no request. It has then
     # seen nothing, so it must neither replace the bookmark's revision nor settle a doubt.

@@ -21,7 +21,7 @@ import asyncio
 from collections import deque
 from concurrent.futures import Future
 from copy import copy
-from typing import Generic, Self, TypeVar
+from typing import Self
 
 from quorate.bookmarks import doubt_bookmarks
 from quorate.client import Client
@@ -39,10 +39,8 @@ from storage.kv.messages.topic_keys import is_id
 from transport.client.errors import ClientError
 from transport.system.greenlets import sleep_in_process
 
-V = TypeVar("V")
 
-
-class listen(Generic[V]):  # noqa: N801 - programs call it like a function
+class listen[V]:  # noqa: N801 - programs call it like a function
     """Iterate over the messages of a topic, each as a pair of its id and the message.
 
     Write `async for id, message in listen(room.said)`. With a `SyncClient`, a plain `for` works too. All listeners get

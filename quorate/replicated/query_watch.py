@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Hashable, Iterator
 from contextlib import closing
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from quorate.bookmarks import doubt_bookmarks
 from quorate.replicated.backends import Backend
@@ -20,12 +20,10 @@ from quorate.replicated.shared_watch import QueryWatcher, SharedResult, TaskWatc
 from quorate.replicated.transactions.transaction import Transaction
 from quorate.sync_client import run_at_once
 
-R = TypeVar("R")
-
 _NOTHING: Final = object()
 
 
-class QueryWatch(Generic[R]):
+class QueryWatch[R]:
     """The answers of a query: `async for count in desk.count.watch()`, or `for` with a SyncClient.
 
     The present answer comes first, and then each one that differs, has another item at the head of a queue, or follows

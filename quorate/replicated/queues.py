@@ -35,7 +35,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from itertools import count, islice
 from math import ceil
-from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from quorate.replicated.encoding.layout import KeyCodec
 from quorate.replicated.encoding.values import ValueCodec
@@ -50,7 +50,6 @@ from transport.telemetry.logs import with_log_text
 if TYPE_CHECKING:
     from quorate.replicated.backends import Backend
 
-V = TypeVar("V")
 
 KEY_CHARS_MAX: Final = 1_024
 """The limit for a job key."""
@@ -71,7 +70,7 @@ _JOB_KEYS: Final = _JobKeys(str, "the key of a job")
 
 
 @dataclass(frozen=True)
-class FailedItem(Generic[V]):
+class FailedItem[V]:
     """An item that consumers have given up on (dead-lettered).
 
     id: The id to pass to the queue's `resend` or `drop`.
@@ -101,7 +100,7 @@ class Retry(Exception):  # noqa: N818 - a request, not an error
         self.delay_s = 0 if is_past else delay_ms_of(delay_s, "the delay_s of Retry") / 1_000
 
 
-class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
+class Queue[V](Container):  # noqa: PLW1641 - unhashable, like a list
     """A queue that all processes can append to without conflicting with each other.
 
     Declare it as `outbox: Queue[Mail]`. The items are in the order in which they were committed.

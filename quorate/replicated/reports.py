@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Any, Final, Generic, TypeVar, cast
+from typing import Any, Final, cast
 
 from quorate.replicated.bookmarked_calls import run_at_bookmark, run_at_bookmark_async
 from quorate.replicated.calls.call import Invocation, NeedsThread
@@ -35,9 +35,6 @@ from quorate.replicated.transactions.working_set import WorkingSet
 from quorate.sync_client import AnyClient
 from storage.kv.messages.commit_protocol import RANGES_MAX
 from transport.util.text import shortened
-
-S = TypeVar("S", bound=Replicated)
-R = TypeVar("R")
 
 _ROUNDS_MAX: Final = 16
 """Each round runs the function from its start, which wastes more and more work. So after this many rounds, each
@@ -61,7 +58,7 @@ class _QueryInstances:
     instances: The names of the instances. By default they are all that hold data, as `list_instances` finds them.
     """
 
-    def __call__(
+    def __call__[S: Replicated, R](
         self,
         cls: type[S],
         client: AnyClient | Replicated,
@@ -73,7 +70,7 @@ class _QueryInstances:
         report.backend.check_blocking("`await query_instances.aio(...)`")
         return run_at_bookmark(report.backend, report.query)
 
-    async def aio(
+    async def aio[S: Replicated, R](
         self,
         cls: type[S],
         client: AnyClient | Replicated,
@@ -89,7 +86,7 @@ class _QueryInstances:
 query_instances: Final = _QueryInstances()
 
 
-class _Report(Generic[S, R]):
+class _Report[S: Replicated, R]:
     """One call of `query_instances`."""
 
     def __init__(
@@ -188,7 +185,7 @@ class _Report(Generic[S, R]):
         misses = len(working_set.missed)
         try:
             result = self._run_one(handle, name, _transaction_on(working_set))
-        except (Restart, Exception):
+        except Restart, Exception:
             # After a miss, any error may come from the missing row, so we just run the function again later.
             if len(working_set.missed) == misses:
                 raise

@@ -13,7 +13,7 @@ A published message becomes a row that expires. The store gives the message its 
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Generic, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from quorate.replicated.encoding.values import ValueCodec
 from quorate.replicated.queues import delay_ms_of
@@ -25,10 +25,8 @@ from transport.client.errors import TooLarge
 if TYPE_CHECKING:
     from quorate.replicated.backends import Backend
 
-V = TypeVar("V")
 
-
-class Topic(Container, Generic[V]):
+class Topic[V](Container):
     """A stream of messages, each of which reaches every listener.
 
         said: Topic[str] = Topic(keep_s=600)
@@ -77,7 +75,7 @@ def open_topic(declared: Topic[Any], rows: Rows, prefix: str, codec: ValueCodec)
     return view
 
 
-def publish_for(view: Topic[V], message: V, keep_s: float) -> None:
+def publish_for[V](view: Topic[V], message: V, keep_s: float) -> None:
     """Publish a message with another `keep_s` than the topic's, as the Django layer does to follow its settings.
 
     A commit keeps all its messages for one topic equally long, so the last `keep_s` in it applies to all of them.

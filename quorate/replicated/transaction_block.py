@@ -23,7 +23,7 @@ from contextlib import AbstractContextManager, contextmanager
 from functools import lru_cache, partial
 from time import perf_counter
 from types import CodeType, FrameType
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from quorate.held_locks import OPEN_BLOCK
 from quorate.internals import timeout_of
@@ -41,13 +41,11 @@ from quorate.replicated.tables.rows import Rows
 from quorate.replicated.transactions.method_profile import MethodProfile
 from quorate.replicated.transactions.transaction import Transaction
 
-S = TypeVar("S", bound=Replicated)
-
 _FROM_ASYNCIO: Final = "`await run_command.aio(...)`"
 """What the errors advise asyncio code to use, because a block waits for its requests in the caller's thread."""
 
 
-def transaction(state: S, /) -> AbstractContextManager[S, None]:
+def transaction[S: Replicated](state: S, /) -> AbstractContextManager[S, None]:
     """Open a transaction that runs exactly once, and commits at the end of the `with` block.
 
         class Stock(Replicated, name="stock"):

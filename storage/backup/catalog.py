@@ -154,7 +154,7 @@ async def listing_hints(target: Target) -> ListingHints:
     stored = await target.read(LEASE_NAME)
     try:
         return msgspec.json.decode(stored.data.partition(b"\n")[0] if stored else b"{}", type=ListingHints)
-    except (msgspec.DecodeError, UnicodeError):
+    except msgspec.DecodeError, UnicodeError:
         return ListingHints()
 
 

@@ -37,7 +37,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from hashlib import sha256
 from struct import Struct
-from typing import Annotated, BinaryIO, Final, Protocol, TypeAlias, TypeVar
+from typing import Annotated, BinaryIO, Final, Protocol, TypeAlias
 from zlib import crc32
 
 import msgspec
@@ -174,7 +174,6 @@ class Trailer(msgspec.Struct, tag="end", array_like=True, frozen=True):
 
 
 Block: TypeAlias = Head | Pairs | TimedPairs | Chunks | Trailer
-B = TypeVar("B")
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode: Decode[Block] = decoder(Block)
@@ -347,7 +346,7 @@ class BackupReader:
             self.bytes += sum(map(len, block.chunks))
             yield block.chunks
 
-    def _blocks(self, kind: type[B]) -> Iterator[B]:
+    def _blocks[B](self, kind: type[B]) -> Iterator[B]:
         """Yield the blocks up to the end, and check the end against the totals that the caller has added up."""
         while not isinstance(block := self._block(), Trailer):
             if not isinstance(block, kind):

@@ -164,7 +164,7 @@ async def fetched(
                 # Only the segments after the latest base are listed now, because most restores need no others.
                 await log.list(tail_number(backups))
                 found = await _Replay(target, log, backups, scratch, at, reaches, on_progress=on_progress).find(files)
-            except (BrokenLogError, TargetError):
+            except BrokenLogError, TargetError:
                 before, backups = backups, await recent_backups(target, at)
                 if backups == before or attempt == TRIES:
                     raise

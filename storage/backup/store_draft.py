@@ -160,7 +160,7 @@ class StoreDraft:
         try:
             part = _decode_part(data, level)
             leased = self._check(part, level)
-        except (ValueError, ZstdError):
+        except ValueError, ZstdError:
             return frozen_texts.IMPOSSIBLE_BACKUP
         self._parts.append((len(part.keys), part.ttls_ms))
         self.part_bytes += len(data)

@@ -12,7 +12,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
-from typing import TypeVar
 
 from msgspec import Struct, field
 
@@ -24,8 +23,6 @@ from storage.disk.raft_db import RaftDb
 from storage.disk.serf_db import FILE_NAME as SERF_DB
 from storage.disk.serf_db import SerfDb
 from storage.errors import CorruptFile, DataDirError, StorageError
-
-Db = TypeVar("Db", RaftDb, SerfDb)
 
 
 class FileProblem(Struct, frozen=True):
@@ -71,7 +68,7 @@ def check_files(path: Path) -> DataCheck:
     return result
 
 
-def _checked(
+def _checked[Db: (RaftDb, SerfDb)](
     path: Path, kind: Callable[[Path], Db], check: Callable[[DataCheck, Db], None], result: DataCheck, opened: ExitStack
 ) -> Db | None:
     """Open and check one database, and note its damage in `result`. Returns None if it cannot be opened.

@@ -302,7 +302,7 @@ class FilePair:
         """The generation in the note; 0 without one. A power failure may have left it empty."""
         try:
             return int(self._note_path.read_bytes())
-        except (FileNotFoundError, ValueError):
+        except FileNotFoundError, ValueError:
             return 0
         except OSError as error:
             self._note_failed("read", error)
@@ -455,7 +455,7 @@ def _is_at(path: Path, place: Place) -> bool:
     """Whether a file still has this name. Raises OSError when the disk does not say."""
     try:
         found = os.stat(path)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return False
     except PermissionError:
         # The folders above have other permissions now, and what was opened can be used as before.

@@ -8,7 +8,7 @@ replicas compare these bytes.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import Final, TypeVar
+from typing import Final
 
 from msgspec import Raw
 from msgspec.msgpack import encode
@@ -17,8 +17,6 @@ from storage.chunk_stream import END_CHUNK, ChunkStream
 from storage.kv.state.leases import LeaseRow
 from storage.kv.state.map_snapshot import frame_of, read_frame
 from transport.util.decoding import Decode
-
-T = TypeVar("T")
 
 _FRAME_BYTES: Final = 64 << 10
 _KEYS_PER_ROW: Final = 64
@@ -40,7 +38,7 @@ def list_pieces(items: Iterable[object]) -> Iterator[bytes | None]:
     yield frame_of([])
 
 
-def read_list(stream: ChunkStream, decode: Decode[list[T]]) -> Iterator[T]:
+def read_list[T](stream: ChunkStream, decode: Decode[list[T]]) -> Iterator[T]:
     """The items of the next list. Raises BadSnapshotError."""
     while some := read_frame(stream, decode):
         yield from some

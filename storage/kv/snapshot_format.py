@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from struct import Struct
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from storage.chunk_stream import ChunkStream
 from storage.errors import BadSnapshotError
@@ -23,8 +23,6 @@ from storage.kv.state.leases import LeaseRow, OwnerRow
 from storage.kv.state.records import is_whole
 from storage.kv.state.tombstones import Tombstones
 from transport.util.decoding import Decode
-
-T = TypeVar("T")
 
 # A snapshot begins with a *magic* of four bytes, which names its format.
 QKV3: Final = b"QKV3"
@@ -130,7 +128,7 @@ def read_records(stream: ChunkStream, count: int) -> Iterator[tuple[bytes, bytes
         yield key, record
 
 
-def read_footer(stream: ChunkStream, decode: Decode[T]) -> T:
+def read_footer[T](stream: ChunkStream, decode: Decode[T]) -> T:
     """Read the last frame, and check the checksum of the whole snapshot. Raises BadSnapshotError."""
     (length,) = FRAME_LENGTH.unpack(stream.take(FRAME_LENGTH.size))
     encoded = stream.take(length)

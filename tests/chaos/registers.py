@@ -138,7 +138,7 @@ class Clients(Worker):
                     await read(rng)
                 else:
                     await change(f"{name}-{count}", rng)
-            except (ClientError, NotDoneError, InDoubtError):
+            except ClientError, NotDoneError, InDoubtError:
                 await asyncio.sleep(TROUBLE_PAUSE_S)
             await asyncio.sleep(rng.uniform(0.0, habit.pause_max_s))
 

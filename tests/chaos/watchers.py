@@ -132,7 +132,7 @@ class EventSource(Watcher):
                 async for name, data in _events(response.content):
                     pairs = [(row["key"], row.get("value")) for row in data.get("changes", ())]
                     self._note(name, data["revision"], *(part for pair in pairs for part in pair))
-        except (aiohttp.ClientError, TimeoutError):
+        except aiohttp.ClientError, TimeoutError:
             await asyncio.sleep(TROUBLE_PAUSE_S)
 
 

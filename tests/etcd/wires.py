@@ -29,7 +29,7 @@ class Json:
         status, answer = post(self._address, path, request)
         return answer | {"status": status}
 
-    def watch(self, request: Message) -> Generator[Message, None, None]:
+    def watch(self, request: Message) -> Generator[Message]:
         """The answers to a watch."""
         with closing(HTTPConnection(self._address, timeout=ASK_TIMEOUT_S)) as connection:
             connection.request("POST", "/v3/watch", encode({"create_request": request}))
@@ -55,7 +55,7 @@ class Grpc:
             return {"code": error.code().name, "message": error.details()}
         return answer
 
-    def watch(self, request: Message) -> Generator[Message, None, None]:
+    def watch(self, request: Message) -> Generator[Message]:
         """The answers to a watch."""
         return self._call("watch", {"create_request": request})
 
@@ -63,7 +63,7 @@ class Grpc:
         """End the connection."""
         self._channel.close()
 
-    def _call(self, path: str, request: Message) -> Generator[Message, None, None]:
+    def _call(self, path: str, request: Message) -> Generator[Message]:
         # On the wire, a call with one request and one answer is a stream like any other.
         asked, answered = messages_of(ROUTES[path])
         method = self._channel.stream_stream(ROUTES[path], asked.SerializeToString, answered.FromString)

@@ -9,13 +9,10 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Hashable, Sequence
 from enum import Enum
-from typing import Generic, TypeVar
 
 from attrs import evolve
 
 from tests.linearizability.operation import Operation, Value
-
-State = TypeVar("State", bound=Hashable)
 
 
 class Several(Enum):
@@ -30,7 +27,7 @@ class Several(Enum):
 ANY, NONE = Several.ANY, Several.NONE
 
 
-class Model(ABC, Generic[State]):
+class Model[State: Hashable](ABC):
     """A deterministic sequential object. `name` is for people.
 
     `needs`, `makes` and `simplify` are hints: a model without them is checked as rightly, and more slowly.

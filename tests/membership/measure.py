@@ -17,14 +17,12 @@ import multiprocessing
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from statistics import quantiles
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import click
 
 from tests.membership.experiments import detect, leaves, load, mass_restart, partition, spread, starved
 from tests.membership.starving import Hunger
-
-T = TypeVar("T")
 
 DETECTION_RUNS: Final = 30
 DETECTION_MEMBERS: Final = 100
@@ -202,7 +200,7 @@ def percentile(values: list[float], share: int) -> float:
     return quantiles(values, n=100, method="inclusive")[share - 1] if len(values) > 1 else values[0]
 
 
-def _runs(run: Callable[[int], T], seeds: range, jobs: int) -> Iterator[T]:
+def _runs[T](run: Callable[[int], T], seeds: range, jobs: int) -> Iterator[T]:
     """One run a seed, in their order, with a count of them."""
     with multiprocessing.get_context("fork").Pool(jobs) as pool:
         for number, found in enumerate(pool.imap(run, seeds), start=1):

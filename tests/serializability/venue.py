@@ -397,7 +397,7 @@ def register(state: State, user: int, email: int) -> None:
     """Write a row without reading it. A missed rival would have the same email."""
     try:
         state.users[user] = User(email, user % 2)
-    except (Duplicate, KeyError):
+    except Duplicate, KeyError:
         raise DeclinedError from None
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from attrs import evolve
 
@@ -19,7 +19,6 @@ from tests.simulation.schedule import Fault, Strike
 if TYPE_CHECKING:
     from tests.simulation.simulation import Simulation
 
-T = TypeVar("T")
 
 LEAVE_TIMEOUT_S: Final = 6.0
 LEAVE_POLL_S: Final = 0.1
@@ -232,7 +231,7 @@ def _makes_sense(kind: str, votes: bool | None) -> bool:
     return kind == "remove" or votes == (kind == "demote")
 
 
-def _pick(choices: Sequence[T], number: float) -> T:
+def _pick[T](choices: Sequence[T], number: float) -> T:
     return choices[int(number * len(choices))]
 
 

@@ -77,7 +77,7 @@ _LOG: Final = "log"
 
 Told: TypeAlias = KvResult | Outcome
 """What a holder is told: the store's answer, or how it ended without one."""
-Steps: TypeAlias = Generator[float | Request, Told | None, None]
+Steps: TypeAlias = Generator[float | Request, Told | None]
 """What a holder does: it waits for so long, or asks."""
 Part: TypeAlias = Generator[float | Request, Told | None, Value]
 """Steps with a result."""

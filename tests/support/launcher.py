@@ -176,7 +176,7 @@ def _serve(link: Connection) -> None:
             link.send(child)
             link.send(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
             order = link.recv()
-    except (EOFError, ConnectionError):  # The tests have ended.
+    except EOFError, ConnectionError:  # The tests have ended.
         return
     link.close()
     _become(*order)

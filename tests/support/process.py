@@ -9,12 +9,10 @@ import subprocess
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from signal import Signals
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from tests.support.launcher import Launched
 from tests.support.waiting import DEADLINE_S, PERIOD_S, wait_until
-
-T = TypeVar("T")
 
 GRACE_S = 10.0
 TAIL_LINES = 60
@@ -160,7 +158,7 @@ def pids_of(processes: Sequence[Process]) -> list[int]:
     return [process.pid for process in processes]
 
 
-def wait_for(
+def wait_for[T](
     processes: Sequence[Process],
     what: str,
     look: Callable[[], T | None],

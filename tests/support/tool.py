@@ -24,7 +24,7 @@ def run_tool(command: click.Command, name: str, arguments: Sequence[str] | None 
     except click.ClickException as error:
         print(f"error: {error.format_message()}", file=sys.stderr)
         return EXIT_USAGE
-    except (click.Abort, KeyboardInterrupt):
+    except click.Abort, KeyboardInterrupt:
         return EXIT_INTERRUPTED
     except OSError as error:
         if not is_output_lost(error):

@@ -8,11 +8,8 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from typing import TypeVar
 
 from transport.errors import QuorateError
-
-T = TypeVar("T")
 
 DEADLINE_S = 120.0
 """Long: a busy machine is no failure. A condition that holds is seen within a period."""
@@ -23,7 +20,9 @@ LOOK_MAX_S = 2.0
 """A look counts for no more: a machine that stands still for a while, and the servers with it, is no failure either."""
 
 
-def wait_until(what: str, look: Callable[[], T | None], timeout_s: float = DEADLINE_S, period_s: float = PERIOD_S) -> T:
+def wait_until[T](
+    what: str, look: Callable[[], T | None], timeout_s: float = DEADLINE_S, period_s: float = PERIOD_S
+) -> T:
     """Look again and again until what is seen is true, and return it.
 
     A server that does not answer or a file that is not there yet is not yet, no failure. Raises AssertionError after

@@ -28,7 +28,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import cache, partial
 from types import TracebackType
-from typing import Any, Final, Generic, Self, TypeVar
+from typing import Any, Final, Self
 
 from transport.client.client import RECOVERED, Client
 from transport.client.dealer import check_free
@@ -43,9 +43,6 @@ from transport.system.forks import is_uwsgi_master, keep_for_ever, notice_fork, 
 from transport.system.greenlets import original
 from transport.wire import FrameOrigin
 
-C = TypeVar("C", bound=Client)
-T = TypeVar("T")
-
 CLOSED: Final = "the client was closed"
 END_S: Final = 2.0
 """How long an exiting program waits for its clients to release their locks."""
@@ -54,7 +51,7 @@ _LOOP_DESCRIPTORS: Final = 3
 _REPORT_POLL_S: Final = 0.002
 
 
-class BlockingResult(Generic[T]):
+class BlockingResult[T]:
     """The result of a call, on which a thread blocks."""
 
     __slots__ = ("_arrived", "_error", "_is_done", "_loop", "_result", "call")
@@ -104,7 +101,7 @@ class BlockingResult(Generic[T]):
             del self  # Otherwise the traceback would refer to this object, which refers to the error: a cycle.
 
 
-class AwaitedResult(BlockingResult[T]):
+class AwaitedResult[T](BlockingResult[T]):
     """The result of a call, for which a task waits on another event loop than the client's."""
 
     __slots__ = ("arrival",)
@@ -147,7 +144,7 @@ class _LocalPromise:
             self.answer.set_exception(exception)
 
 
-class ClientThread(Generic[C]):
+class ClientThread[C: Client]:
     """A client on its loop, in one process."""
 
     def __init__(self, client: C) -> None:
@@ -398,7 +395,7 @@ def _report_methods() -> None:
         original("time", "sleep")(_REPORT_POLL_S)
 
 
-class BlockingClient(Generic[C]):
+class BlockingClient[C: Client]:
     """The calls of a client without `await`.  make: makes the client that this one runs."""
 
     def __init__(self, make: Callable[[], C]) -> None:

@@ -71,7 +71,7 @@ async def asks_for_keys(address: Address) -> bool:
                 theirs = await reader.readexactly(len(_OURS))
             finally:
                 writer.close()
-    except (OSError, EOFError):  # also when the time is over
+    except OSError, EOFError:  # also when the time is over
         return False
     return theirs[:1] == _SIGNATURE[:1] and theirs[len(_SIGNATURE + _VERSION) :].startswith(_MECHANISM)
 

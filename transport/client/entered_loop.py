@@ -24,7 +24,7 @@ from concurrent.futures import Future
 from contextlib import suppress
 from contextvars import Context
 from types import SimpleNamespace
-from typing import Any, Final, TypeVar, TypeVarTuple
+from typing import Any, Final, TypeVarTuple
 from weakref import WeakSet
 
 from transport.system.forks import in_uwsgi_workers, is_uwsgi_master, tell_forks
@@ -33,7 +33,6 @@ from transport.system.loops import epoll_selector, portable_selector
 from transport.system.threads import watch_this_thread
 from transport.util.interrupts import has_interrupted
 
-T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
 _THREAD_END_S: Final = 2.0
@@ -99,7 +98,7 @@ class EnteredLoop(asyncio.SelectorEventLoop):
         if self._running.acquire(timeout=timeout_s):
             self._running.release()
 
-    def enter(self, function: Callable[..., T], *arguments: Any) -> T:
+    def enter[T](self, function: Callable[..., T], *arguments: Any) -> T:
         """Run a function here and now, as if the loop ran it.  It must not wait."""
         if self.is_held() or threading.get_ident() == self._runner:
             # Only a finalizer gets here, because Python collects garbage at any moment. The loop's state may be half
@@ -137,7 +136,7 @@ class EnteredLoop(asyncio.SelectorEventLoop):
         for signal in signals:
             signal.release()
 
-    def wait(self, select: Callable[[float | None], T], timeout: float | None) -> T:
+    def wait[T](self, select: Callable[[float | None], T], timeout: float | None) -> T:
         """Wait for I/O with the lock released, so that other threads can enter."""
         self._is_waiting = True
         self._entrance.release()
@@ -343,7 +342,7 @@ def _selector_for(loop: EnteredLoop) -> Any:
         def unregister(self, socket: Any) -> Any:
             return self._change(super().unregister(socket))
 
-        def _change(self, key: T) -> T:
+        def _change[T](self, key: T) -> T:
             self.changes += 1
             loop.end_wait()
             return key

@@ -265,7 +265,7 @@ class OneServerClient:
         """Read one frame. Return whether it answers this request, and the answer's value."""
         try:
             response = decode_answer(self._socket.recv(zmq.NOBLOCK))
-        except (zmq.Again, WireError):
+        except zmq.Again, WireError:
             return False, None
         if response.id != request.id:
             return False, None

@@ -154,7 +154,7 @@ class LocalListener:
     def _accept(self, listening: UnixSocket) -> None:
         try:
             socket = listening.accept()
-        except (BlockingIOError, ConnectionError):
+        except BlockingIOError, ConnectionError:
             return
         except OSError:
             self._drops.count(

@@ -96,7 +96,7 @@ def _end_of(fd: int, ask: Callable[[SocketType], Any]) -> tuple[str, int]:
     try:
         with borrowed(fd) as connection:
             end = ask(connection)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return "", 0
     return end[:2] if isinstance(end, tuple) else ("", 0)
 

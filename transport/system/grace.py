@@ -25,7 +25,7 @@ def grace_left_s() -> float | None:
     """The seconds until `run` kills this process; None unless it is under a `run` that is stopping."""
     try:
         return max(0.0, float(os.readlink(os.environ[VARIABLE])) - time.monotonic())
-    except (KeyError, OSError, ValueError):
+    except KeyError, OSError, ValueError:
         return None
 
 

@@ -15,11 +15,9 @@ import threading
 import time
 from collections.abc import Callable
 from importlib import import_module
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from transport.system.threads import interruptible_lock
-
-T = TypeVar("T")
 
 _forker = 0, 0
 """In a child: its pid, and the thread or greenlet that has forked it."""
@@ -44,7 +42,7 @@ def make_signal() -> Any:
     return signal
 
 
-def run_apart(function: Callable[[], T]) -> T:
+def run_apart[T](function: Callable[[], T]) -> T:
     """Call a blocking function.  Under gevent it runs in a real thread, so that greenlets keep running."""
     if not _are_threads_green():
         return function()
@@ -80,7 +78,7 @@ def stay_in_process(pid: int) -> None:
         _park(hub)
 
 
-def wait_in_process(wait: Callable[..., T], *arguments: Any) -> T:
+def wait_in_process[T](wait: Callable[..., T], *arguments: Any) -> T:
     """Call a function that lets other greenlets run, and `stay_in_process` however it ends."""
     pid = os.getpid()
     try:

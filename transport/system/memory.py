@@ -161,7 +161,7 @@ def _machine(root: Path) -> MemoryUse | None:
     try:
         rows = dict(_MEMINFO_ROW.findall((root / "proc/meminfo").read_bytes()))
         total, available = int(rows[b"MemTotal"]) << 10, int(rows[b"MemAvailable"]) << 10
-    except (OSError, KeyError):
+    except OSError, KeyError:
         return None
     used = max(0, total - available - _zfs_cache_bytes(root, total))
     return MemoryUse(used, total, is_machine=True) if total else None
@@ -175,7 +175,7 @@ def _zfs_cache_bytes(root: Path, total: int) -> int:
     try:
         rows = dict(_ARC_ROW.findall((root / "proc/spl/kstat/zfs/arcstats").read_bytes()))
         size, least = int(rows[b"size"]), int(rows[b"c_min"])
-    except (OSError, KeyError):
+    except OSError, KeyError:
         return 0
     is_of_host = max(size, int(rows.get(b"memory_all_bytes", 0))) > total or _has_lxcfs(root)
     return 0 if is_of_host else max(0, size - least)
@@ -199,7 +199,7 @@ def _memory_stat(group: Path) -> dict[str, int]:
     try:
         lines = (group / "memory.stat").read_text(encoding="ascii").splitlines()
         return {name: int(value) for name, value in map(str.split, lines)}
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return {}
 
 

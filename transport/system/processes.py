@@ -76,7 +76,7 @@ def facts_of(pid: int) -> ProcessInfo | None:
     if IS_LINUX:
         try:
             fields = _stat(pid)
-        except (FileNotFoundError, ProcessLookupError):
+        except FileNotFoundError, ProcessLookupError:
             return None
         return ProcessInfo(
             fields[_START_TIME], fields[_STATE] in "ZX", fields[_STATE] in "Tt", int(fields[_THREADS]) > 1

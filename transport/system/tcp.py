@@ -78,7 +78,7 @@ def bytes_moved(fd: int) -> tuple[int, int]:
     try:
         info = connection.getsockopt(net.IPPROTO_TCP, _TCP_INFO, _COUNTS_AT + _COUNTS.size)
         acknowledged, received = _COUNTS.unpack_from(info, _COUNTS_AT)
-    except (OSError, struct.error):
+    except OSError, struct.error:
         return 0, 0
     finally:
         connection.detach()
@@ -101,5 +101,5 @@ def _length_of(fd: int, queue: str) -> int:
         return 0
     try:
         return int(struct.unpack("i", fcntl.ioctl(fd, getattr(termios, queue), bytes(4)))[0])
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0

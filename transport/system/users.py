@@ -20,7 +20,7 @@ def user_name(uid: int) -> str:
     """The name of a user, such as a file's owner; its number if it has none."""
     try:
         return str(import_module("pwd").getpwuid(uid).pw_name)
-    except (ImportError, KeyError):
+    except ImportError, KeyError:
         return str(uid)
 
 

@@ -19,7 +19,7 @@ import time
 from collections.abc import Callable, Hashable
 from pathlib import Path
 from traceback import extract_tb, format_exception_only, format_tb, walk_tb
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from transport import spelling
 from transport.errors import QuorateError
@@ -30,7 +30,6 @@ from transport.util.text import escaped, escaped_lines
 if TYPE_CHECKING:
     from asyncio import TimerHandle
 
-E = TypeVar("E", bound=BaseException)
 
 BURST: Final = 64
 PERIOD_S: Final = 30.0
@@ -58,7 +57,7 @@ def logger(name: str, *first: Callable[[logging.LogRecord], bool], burst: int = 
     return found
 
 
-def with_log_text(error: E, text: str) -> E:
+def with_log_text[E: BaseException](error: E, text: str) -> E:
     """Return the error with a text attached that logs show instead of its own. Use it if that quotes stored data."""
     setattr(error, _LOG_TEXT, text)
     return error

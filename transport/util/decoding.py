@@ -10,19 +10,18 @@ first item of its array, or count the values in it.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final, TypeVar, overload
+from typing import Any, Final, overload
 
 import msgspec
 
-T = TypeVar("T")
-Decode = Callable[[bytes | memoryview], T]
+type Decode[T] = Callable[[bytes | memoryview], T]
 
 UNDECODABLE: Final = (ValueError, TypeError, OverflowError, RecursionError)
 """What msgspec raises on hostile input: deep nesting is a RecursionError, an unhashable map key a TypeError."""
 
 
 @overload
-def decoder(of: type[T]) -> Decode[T]: ...
+def decoder[T](of: type[T]) -> Decode[T]: ...
 
 
 @overload

@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import sys
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-def public(definition: T) -> T:
+def public[T](definition: T) -> T:
     """Name a class or function `quorate.NAME` in tracebacks, `help()` and pickles.  It must be in `quorate.__all__`.
 
     This happens at the definition because `quorate` imports its names lazily, and a program can meet an error that it
@@ -16,7 +13,8 @@ def public(definition: T) -> T:
     """
     if isinstance(definition, type):
         # msgspec and typing would look these names up in the class's new module, which does not have them.
-        names = vars(sys.modules[definition.__module__])
+        parameters = {parameter.__name__: parameter for parameter in definition.__type_params__}
+        names = vars(sys.modules[definition.__module__]) | parameters
         definition.__annotations__ = {
             field: eval(annotation, names) if isinstance(annotation, str) else annotation  # noqa: S307 - our own source
             for field, annotation in definition.__annotations__.items()

@@ -20,7 +20,7 @@ from collections.abc import Awaitable
 from enum import Enum, auto
 from functools import cached_property
 from time import monotonic
-from typing import TYPE_CHECKING, Final, Protocol, Self, TypeVar
+from typing import TYPE_CHECKING, Final, Protocol, Self
 from weakref import WeakSet
 
 from actors.gateway.admission.budget import MemoryPool, Slots
@@ -44,7 +44,6 @@ if TYPE_CHECKING:
     from transport.keys import KeyGrant
     from transport.protocol import LimitedRequest, Request
 
-T = TypeVar("T")
 
 INVALID_KEY_FILE: Final = "key:invalid"
 """The name of all key files whose proof is wrong.  They count as one client, so forging grants gains no share of the
@@ -311,7 +310,7 @@ class Caller:
         if rate and not rate.take(self.client):
             raise self.error(DenialReason.OVER_RATE, rate.why)
 
-    async def decode(self, decode: Callable[[bytes], T], body: bytes) -> T:
+    async def decode[T](self, decode: Callable[[bytes], T], body: bytes) -> T:
         """Decode a request.  A large one waits if its client is over its share of the time."""
         if len(body) <= UNPACED_BYTES_MAX:
             return decode(body)

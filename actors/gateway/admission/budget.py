@@ -17,7 +17,7 @@ a pool: one for its reservations of up to SMALL_BYTES, and one for the larger on
 from __future__ import annotations
 
 from collections.abc import Hashable
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from attrs import field, frozen
 
@@ -27,12 +27,11 @@ FREE_BYTES: Final = 4 << 10
 """A body or an answer up to this size needs no reservation, because the limit on calls already bounds their sum."""
 SMALL_BYTES: Final = 256 << 10
 
-Holder = TypeVar("Holder", bound=Hashable)
 _Account = tuple[Hashable, bool]
 """A client, and whether these are its small reservations."""
 
 
-class MemoryPool(Generic[Holder]):
+class MemoryPool[Holder: Hashable]:
     """Bytes for one purpose.  Call `grant` after each change that may have made room.
 
     capacity: the bytes of the whole pool.  share, small_share: the most that a client's two accounts may hold.
@@ -108,7 +107,7 @@ class MemoryPool(Generic[Holder]):
 
 
 @frozen
-class ClientMemoryBudget(Generic[Holder]):
+class ClientMemoryBudget[Holder: Hashable]:
     """The pools of one server."""
 
     windows: MemoryPool[Holder] = field(factory=lambda: MemoryPool(80 << 20, 64 << 20, 64 << 20))

@@ -9,13 +9,9 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable, Hashable, Iterator
-from typing import TypeVar
-
-Key = TypeVar("Key", bound=Hashable)
-Item = TypeVar("Item", bound=Hashable)
 
 
-class FairQueue(dict[Key, OrderedDict[Item, None]]):
+class FairQueue[Key: Hashable, Item: Hashable](dict[Key, OrderedDict[Item, None]]):
     """Maps each key to its waiting items, oldest first.  The key that is served next comes first.
 
     A key that was served goes to the back, and a key without items is dropped.  Change the queue only through these

@@ -9,14 +9,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Hashable
-from typing import Protocol, Self, TypeVar
+from typing import Protocol, Self
 
 from actors.gateway.admission.budget import FREE_BYTES, ClientMemoryBudget, MemoryPool
 from transport.liveness import STALL_CHECK_S, Stall
 from transport.telemetry.logs import logger
 from transport.util.text import escaped
-
-T = TypeVar("T")
 
 log = logger("quorate.gateway")
 
@@ -61,7 +59,7 @@ class MemoryReservation:
             self._wake()
             await self._granted.wait()
 
-    async def read(self, read: Callable[[], Awaitable[T]], size_of: Callable[[T], int]) -> T:
+    async def read[T](self, read: Callable[[], Awaitable[T]], size_of: Callable[[T], int]) -> T:
         """Call `read`, and reserve the size of its result.
 
         If there is no room, the result is dropped, and read again after the wait.  A waiting call thus holds no memory.

@@ -13,15 +13,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Hashable
-from typing import Final, TypeVar
+from typing import Final
 from weakref import WeakValueDictionary
 
 from attrs import frozen
 
 from actors.gateway.admission.budget import Slots
 from actors.gateway.admission.fair_queue import FairQueue
-
-T = TypeVar("T")
 
 UNPACED_BYTES_MAX: Final = 512
 """Callers need not throttle a request up to this size."""
@@ -61,7 +59,7 @@ class DecodeThrottle:
         """Whether a request of this size may be decoded at once."""
         return not self.wait_s(client) and (size <= _SKIP_QUEUE_BYTES or client not in self._queues)
 
-    def run(self, client: Hashable, work: Callable[[], T]) -> T:
+    def run[T](self, client: Hashable, work: Callable[[], T]) -> T:
         """Do the work now, and charge the client for it, also if it raises."""
         began = self.clock()
         try:
@@ -77,7 +75,7 @@ class DecodeThrottle:
         if len(self._paid_at) > _CLIENTS_KEPT:
             del self._paid_at[next(iter(self._paid_at))]
 
-    async def decode(self, client: Hashable, decode: Callable[[bytes], T], body: bytes) -> T:
+    async def decode[T](self, client: Hashable, decode: Callable[[bytes], T], body: bytes) -> T:
         """Decode a body, after a wait if the client is over its share."""
         if self.is_due(client, len(body)):
             return self.run(client, lambda: decode(body))

@@ -72,7 +72,7 @@ def _has_store(machine: StateMachine) -> bool:
     try:
         decode_result(machine.read(get("quorate")))
     # A program's own `read` may do anything with a query that it does not know.
-    except (Exception, SystemExit):
+    except Exception, SystemExit:
         return False
     return True
 

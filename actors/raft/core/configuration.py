@@ -125,11 +125,11 @@ class Configuration(Struct, frozen=True, omit_defaults=True, dict=True):
         return _encoder.encode(self)
 
     @classmethod
-    def decode(cls, data: bytes) -> "Configuration":
+    def decode(cls, data: bytes) -> Configuration:
         """Decode the bytes of ``encode``; b"" is the empty configuration."""
         return _decode(data) if data else cls()
 
-    def changed(self, kind: str, server: Server) -> "Configuration":
+    def changed(self, kind: str, server: Server) -> Configuration:
         """Return this configuration after one change. Raises ChangeRefusedError.
 
         `kind` is ``add_standby``, ``promote``, ``demote``, ``remove`` or ``update``, which gives a server a new name or

@@ -33,7 +33,7 @@ from io import BytesIO, IOBase
 from itertools import pairwise
 from time import monotonic
 from types import CodeType, FunctionType, MappingProxyType, MethodType, ModuleType
-from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
+from typing import Any, Final, NamedTuple, TypeAlias
 from uuid import UUID
 
 from quorate.errors import Conflict
@@ -42,7 +42,6 @@ from quorate.replicated.encoding.values import SCALARS
 from quorate.replicated.transactions.method_profile import SharingHistory
 from transport.util.interrupts import is_from_signal
 
-R = TypeVar("R")
 Shared: TypeAlias = tuple[str, Any]
 """The words that name an object in a message, and that object, which all runs use."""
 
@@ -147,7 +146,9 @@ class SharedObjects:
         )
 
 
-def run_checked(label: str, function: object, shared: Iterable[Shared], changed: list[str], run: Callable[[], R]) -> R:
+def run_checked[R](
+    label: str, function: object, shared: Iterable[Shared], changed: list[str], run: Callable[[], R]
+) -> R:
     """Make one run of a function or a method, and raise TypeError if it or an earlier run has changed a shared object.
 
     function, shared: The same as for `SharedObjects`.

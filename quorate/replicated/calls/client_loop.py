@@ -14,7 +14,7 @@ from concurrent.futures import Future
 from contextlib import suppress
 from contextvars import Context
 from threading import Condition
-from typing import Any, TypeVar
+from typing import Any
 
 from quorate.client import Client
 from quorate.internals import loop_of, spawn
@@ -22,8 +22,6 @@ from transport.client.blocking import CLOSED
 from transport.client.entered_loop import RestingLoop, rest_loops
 from transport.client.errors import Unreachable
 from transport.system.greenlets import hub_of_caller, make_signal, original
-
-T = TypeVar("T")
 
 
 def make_future() -> Future[Any]:
@@ -36,7 +34,7 @@ def make_future() -> Future[Any]:
     return future
 
 
-def submit(client: Client, work: Callable[[], Coroutine[Any, Any, T]], context: Context | None = None) -> Future[T]:
+def submit[T](client: Client, work: Callable[[], Coroutine[Any, Any, T]], context: Context | None = None) -> Future[T]:
     """Start `work()` on the client's loop, from any thread, and return the future of its result.
 
     If you cancel the future, the task is cancelled too. If closing the client cancels the task, the future gets
@@ -90,7 +88,7 @@ def is_on_loop() -> bool:
     return hub_of_caller() is None
 
 
-def wait_for(future: Future[T]) -> T:
+def wait_for[T](future: Future[T]) -> T:
     """Block this thread or greenlet until the future has its result.  An interrupt cancels the future."""
     # `is_done` is like a lock that begins as held. Unlike `future.result()`, waiting for it works under gevent too.
     is_done, is_waiting = make_signal(), True

@@ -25,7 +25,7 @@ from collections.abc import Callable, Sequence
 from contextvars import Context, copy_context
 from functools import partial
 from time import perf_counter
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, TypeAlias
 
 from quorate.errors import Compacted, Conflict
 from quorate.replicated.calls.call import CallOutcome, Handoff, Invocation, MethodCall, is_in_method
@@ -39,8 +39,6 @@ from quorate.replicated.transactions.transaction import Restart, Transaction
 from quorate.replicated.transactions.working_set import WorkingSet
 from storage.kv.messages.commit_protocol import OffsetPage, PageRequest, Range, Rows
 from transport.util.interrupts import is_from_signal, is_thrown_in
-
-T = TypeVar("T")
 
 RunCommand: TypeAlias = Callable[[Invocation[Any]], CallOutcome[Any]]
 """Runs a command of the same instance as a call of its own."""
@@ -97,7 +95,7 @@ class FirstRunBatch(InteractiveBatch):
         assert sharing, "only such a call runs once"
         try:
             self.commit()
-        except (Conflict, Compacted):
+        except Conflict, Compacted:
             if call.time_to_try <= 0:  # The error already says that the time is over.
                 raise
         else:
@@ -134,7 +132,7 @@ class FirstRunBatch(InteractiveBatch):
 
         return self._request_for_method(lambda: self.wait(reserve)).value
 
-    def _request_for_method(self, request: Callable[[], T]) -> T:
+    def _request_for_method[T](self, request: Callable[[], T]) -> T:
         """Make a request for the running method. Its error stops the run, because the method might catch the error."""
         try:
             return request()
@@ -252,7 +250,7 @@ class FastFirstRun:
         """Fetch these answers together."""
         self._ask(lambda source: source.require(requests))
 
-    def _ask(self, ask: Callable[[SingleFetchQuery | WorkingSet], T]) -> T:
+    def _ask[T](self, ask: Callable[[SingleFetchQuery | WorkingSet], T]) -> T:
         """Read from the present source, and repeat the read in a batch if that source gives up."""
         try:
             return ask(self._source)

@@ -34,7 +34,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from contextvars import ContextVar
 from time import monotonic
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from quorate.errors import Compacted, Conflict
 from quorate.replicated.calls.batch import Batch, FetchResult, ReadSet
@@ -49,8 +49,6 @@ from quorate.replicated.transactions.working_set import RetryLookup, WorkingSet
 from quorate.sync_client import run_at_once
 from storage.kv.messages.commit_protocol import OffsetPage
 from transport.client.errors import ClientError
-
-T = TypeVar("T")
 
 _SHORT_FETCHES: Final = 16
 """A block that makes more fetches is a long one, which asks the server to keep its revision readable."""
@@ -157,7 +155,7 @@ class InteractiveBatch(Batch):
         if answers and revision is not None:
             self.resume_at(revision, answers)
 
-    def wait(self, work: Callable[[], T]) -> T:
+    def wait[T](self, work: Callable[[], T]) -> T:
         """Call `work`, which makes requests for the block, and return its result.
 
         An error ends the call, even if the block catches it. The error is kept in `call.ending`, so each later wait
@@ -206,7 +204,7 @@ class InteractiveBatch(Batch):
         with suppress(ClientError):
             run_at_once(self.release())
 
-    def _wait_for_coroutine(self, function: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    def _wait_for_coroutine[T](self, function: Callable[[], Coroutine[Any, Any, T]]) -> T:
         return self.wait(lambda: run_at_once(function()))
 
     def _fetch_for_run(self) -> None:

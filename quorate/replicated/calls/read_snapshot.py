@@ -71,7 +71,7 @@ class ReadSnapshot:
             return None
         try:
             answer: Fetched = decoded(result, Fetched)
-        except (ClientError, IndexUnready):
+        except ClientError, IndexUnready:
             # A server that answers with an error is not worth waiting for.
             self._local_revision = None
             return None

@@ -61,7 +61,7 @@ class Dropper:
         """Return a row without its dropped fields. A row that has none keeps its exact bytes."""
         try:
             tree = parse(raw)
-        except (DecodeError, ValueError):
+        except DecodeError, ValueError:
             return raw  # A queue's item may have failed because it is no JSON at all.
         return to_json(tree) if self._remove(tree, [self._row_type]) else raw
 

@@ -141,7 +141,7 @@ def _deep_fields(kind: Any) -> tuple[str, ...] | None:
         return None
     try:
         declared = get_type_hints(kind)
-    except (NameError, TypeError):
+    except NameError, TypeError:
         return names  # Without the types, any field may hold a record.
     return tuple(name for name in names if not any(declared.get(name) is scalar for scalar in SCALARS))
 
@@ -177,7 +177,7 @@ def constants(kind: Any) -> list[Any]:
         return [item for field in fields for item in (field.default, *_literals(field.annotation))]
     try:
         described = getattr(msgspec.inspect.type_info(kind), "fields", ())
-    except (TypeError, NameError):
+    except TypeError, NameError:
         return []  # msgspec cannot describe this class, so it is stored only inside a Pydantic model.
     types = [member for field in described for member in getattr(field.type, "types", [field.type])]
     values = [item for member in types if isinstance(member, msgspec.inspect.LiteralType) for item in member.values]
@@ -249,7 +249,7 @@ def _written_key(key: Any) -> str | None:
     """The name that a dict's key has in JSON, such as "7" for 7. None if it has none."""
     try:
         name: str = next(iter(parse(to_json({key: None}))))
-    except (TypeError, msgspec.MsgspecError):
+    except TypeError, msgspec.MsgspecError:
         return None
     return name
 
@@ -265,7 +265,7 @@ def _written_items(items: list[Any], tree: list[Any]) -> dict[Any, Any] | None:
         return dict(enumerate(items))  # Scalars have no fields, so it does not matter which is where.
     try:
         in_own_order = [to_json(item) for item in items]
-    except (TypeError, ValueError, msgspec.MsgspecError):
+    except TypeError, ValueError, msgspec.MsgspecError:
         return dict(enumerate(items))  # Only the model around them can write them, so we assume their own order.
     in_written_order = [to_json(item) for item in tree]
     if in_own_order != in_written_order and sorted(in_own_order) == sorted(in_written_order):

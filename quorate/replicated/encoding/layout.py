@@ -231,7 +231,7 @@ class KeyCodec:
             # not find that row.
             if self.encode(key) == text:
                 return key
-        except (ValueError, OverflowError):
+        except ValueError, OverflowError:
             pass
         raise TypeError(
             f"{self._label}: the stored key {row!r} has a different type or spelling than this table's keys. Remove "

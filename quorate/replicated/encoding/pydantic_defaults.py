@@ -26,7 +26,7 @@ def pydantic_defaults_in(annotation: Any) -> list[Any] | None:
     # The description is a graph of structs and tuples, with a cycle if the type is recursive.
     try:
         parts: list[Any] = [described.type_info(annotation)]
-    except (TypeError, NameError, LookupError, RecursionError):  # msgspec cannot describe every type that it decodes.
+    except TypeError, NameError, LookupError, RecursionError:  # msgspec cannot describe every type that it decodes.
         return None
     seen: set[int] = set()
     found: list[Any] = []

@@ -96,7 +96,7 @@ def _translated(tree: Any, plans: _Plans, read_tag: Callable[[Any], Any]) -> Any
     """
     try:
         parts: Any = _split(tree) if type(tree) is Raw else tree
-    except (msgspec.DecodeError, ValueError):
+    except msgspec.DecodeError, ValueError:
         return tree  # This is a scalar, or a damaged row that the decoder will report.
     plan = plans.get(type(parts))
     if plan is None:

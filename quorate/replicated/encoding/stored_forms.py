@@ -208,7 +208,7 @@ def _dumped(model: Any, name: str, value: Any) -> Any:
     blank.__setstate__({"__dict__": {name: value}, "__pydantic_fields_set__": {name}})
     try:
         return dump_model(blank)
-    except (AttributeError, KeyError):  # The model's own `model_dump` needs other fields, so we go around it.
+    except AttributeError, KeyError:  # The model's own `model_dump` needs other fields, so we go around it.
         return model.__pydantic_serializer__.to_python(
             blank, mode="json", by_alias=False, round_trip=True, warnings=False
         )

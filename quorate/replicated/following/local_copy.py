@@ -23,7 +23,7 @@ from contextlib import suppress
 from functools import partial
 from itertools import chain
 from math import inf
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from quorate.client import Client
 from quorate.internals import copies_of, loop_of, spawn, timeout_of
@@ -41,8 +41,6 @@ from transport.client.stale_reads import OLD_S
 from transport.protocol import ForStore, Stale
 from transport.system.clock import boot_time
 from transport.util.decoding import Decode, decoder
-
-T = TypeVar("T")
 
 COPIES_MAX: Final = 256
 """A client follows at most so many instances. A query on any other instance fetches all that it reads."""
@@ -293,7 +291,7 @@ async def _load_unless_mixed(client: Client, prefix: str, limit: int, seen: int)
     return CopyView(rows, _fresh_at(asked_at, stale.age_s))
 
 
-async def ask_quorum_instead(client: Client, behind: Stale[T], read: Callable[..., Awaitable[T]]) -> Stale[T]:
+async def ask_quorum_instead[T](client: Client, behind: Stale[T], read: Callable[..., Awaitable[T]]) -> Stale[T]:
     """Replace the answer of a server that is behind the copy by a linearizable one, if that comes soon.
 
     Otherwise the result is `behind` itself. We do not even try if that answer is older than OLD_S or has no age,

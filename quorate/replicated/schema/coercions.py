@@ -185,7 +185,7 @@ def _of_annotation(annotation: Any, place: str) -> Iterator[tuple[str, str]]:
     """The notes for an annotation. If we cannot walk it to its end, we have to assume that it accepts anything."""
     try:
         yield from _of_type(msgspec.inspect.type_info(annotation), place, set())
-    except (TypeError, NameError, LookupError, RecursionError):
+    except TypeError, NameError, LookupError, RecursionError:
         yield from _converted(place)
 
 

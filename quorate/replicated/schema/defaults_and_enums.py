@@ -289,7 +289,7 @@ def _takes_other_fields(factory: Callable[..., Any]) -> bool:
     """Whether a factory needs an argument, as in Pydantic's `default_factory=lambda data: data["name"]`."""
     try:
         parameters = signature_of(factory).parameters.values()
-    except (TypeError, ValueError):  # Some built-in functions have no signature.
+    except TypeError, ValueError:  # Some built-in functions have no signature.
         return False
     return any(
         parameter.default is parameter.empty

@@ -32,7 +32,7 @@ from collections.abc import AsyncIterator, Callable, Collection, Iterator
 from contextlib import suppress
 from math import inf
 from time import monotonic
-from typing import Final, TypeVar
+from typing import Final
 
 from quorate.client import Client
 from quorate.errors import Conflict, HarmfulChange, StoreFull
@@ -53,8 +53,6 @@ from storage.kv.messages.protocol import Answered, Delete, Put, encode, txn
 from transport.client.errors import Refused
 from transport.protocol import ForStore
 from transport.telemetry.logs import logger
-
-T = TypeVar("T")
 
 _PAGE_ROWS: Final = 500
 _INDEXES_AT_ONCE: Final = 32
@@ -462,5 +460,5 @@ def _registry_in(lists: list[Row]) -> Registry:
     return Registry.decode(*(value for value, _ in reversed(lists)))
 
 
-def _batches(items: list[T], size: int) -> Iterator[list[T]]:
+def _batches[T](items: list[T], size: int) -> Iterator[list[T]]:
     return (items[at : at + size] for at in range(0, len(items), size))

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from datetime import timedelta
 from types import EllipsisType
-from typing import Any, TypeVar
+from typing import Any
 
 from quorate.replicated.encoding.layout import KeyCodec
 from quorate.replicated.encoding.values import ValueCodec
@@ -24,11 +24,8 @@ from quorate.replicated.tables.new_keys import NewKeys
 from quorate.replicated.tables.rows import Rows
 from quorate.replicated.transactions.columns import RowOrigin
 
-K = TypeVar("K")
-V = TypeVar("V")
 
-
-class ExpiringTable(Table[K, V]):
+class ExpiringTable[K, V](Table[K, V]):
     """A table whose rows may expire."""
 
     __slots__ = ()
@@ -103,7 +100,7 @@ class ExpiringTable(Table[K, V]):
         return max(1, round(ttl_s * 1000))  # A tiny time must not round to 0, because that row would never expire.
 
 
-class ExpiringIndexedTable(ExpiringTable[K, V], IndexedTable[K, V]):
+class ExpiringIndexedTable[K, V](ExpiringTable[K, V], IndexedTable[K, V]):
     """An expiring table that also has indexes.
 
     With this order of the bases, `super()` in `ExpiringTable` leads to `IndexedTable`, which checks the unique indexes.

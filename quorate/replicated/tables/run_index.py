@@ -487,7 +487,7 @@ class RunIndex:
             return known[1]
         try:
             entries = {} if value is ABSENT else self.layout.entries(value)
-        except (TypeError, ValueError):  # The method may yet complete the record.
+        except TypeError, ValueError:  # The method may yet complete the record.
             return {}
         if self.layout.has_list and self.rows.is_command:
             self._listed[key] = value, entries

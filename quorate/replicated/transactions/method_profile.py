@@ -39,7 +39,7 @@ class FirstRead:
         """The stored key for these arguments, if it is surely a valid one. scope: the prefix of the instance."""
         try:
             key = scope + self._table + self.keys.encode(arguments[self._position])
-        except (IndexError, TypeError, ValueError):
+        except IndexError, TypeError, ValueError:
             return None  # The method itself will report a bad argument.
         # An invalid key would fail the fetch of the whole batch. Only in ASCII is the length also the size in bytes.
         if len(key) <= KEY_BYTES_MAX and key.isascii():
@@ -63,7 +63,7 @@ class FirstLookup:
         """The index, and the request for the first page that `find` would make; None if the argument is not valid."""
         try:
             entry = self._layout.entry(arguments[self._position])
-        except (IndexError, TypeError, ValueError):
+        except IndexError, TypeError, ValueError:
             return None
         index = stored_index(self._layout, scope + self._table)
         return index, (*index.span(entry), False, FIRST_PAGE_ROWS)

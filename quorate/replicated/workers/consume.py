@@ -14,7 +14,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from functools import lru_cache
 from math import inf
-from typing import Any, Final, TypedDict, TypeVar, Unpack, get_origin, overload
+from typing import Any, Final, TypedDict, Unpack, get_origin, overload
 
 from quorate.client import Client
 from quorate.internals import loop_of
@@ -32,8 +32,6 @@ from quorate.replicated.workers.executors import HandlerExecutor
 from quorate.replicated.workers.handlers import JobHandler
 from quorate.replicated.workers.stops import release_sigterm
 from quorate.sync_client import AnyClient
-
-V = TypeVar("V")
 
 _INSTANCES_KEPT: Final = 1_024
 """A consumer of all instances keeps the objects of so many, so that it need not make one for each job."""
@@ -85,12 +83,12 @@ class consume(BackgroundTask):  # noqa: N801 - it is used like a function, as co
     _NAME, _NOUN = "consume", "consumer"
 
     @overload
-    def __init__(self, queue: Queue[V], handler: Callable[[V], object], **options: Unpack[_Options]) -> None: ...
+    def __init__[V](self, queue: Queue[V], handler: Callable[[V], object], **options: Unpack[_Options]) -> None: ...
     @overload
-    def __init__(
+    def __init__[V](
         self, queue: Queue[V], handler: Callable[[Any, V], object], *, client: AnyClient, **options: Unpack[_Options]
     ) -> None: ...
-    def __init__(  # noqa: PLR0913 - these are the options that users see
+    def __init__[V](  # noqa: PLR0913 - these are the options that users see
         self,
         queue: Queue[V],
         handler: Callable[..., object],

@@ -104,5 +104,5 @@ def _zone_of(tz: str) -> ZoneInfo:
         raise ValueError(f"{_ZONE_ADVICE}. You cannot use 'localtime', because it differs between machines")
     try:
         return ZoneInfo(tz)
-    except (KeyError, ValueError, OSError):
+    except KeyError, ValueError, OSError:
         raise ValueError(f"{_ZONE_ADVICE}, but there is no zone named {tz!r:.80}") from None

@@ -13,16 +13,13 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from transport.telemetry.logs import logger
-
-R = TypeVar("R")
 
 _log = logger("quorate.django")
 
 
-def call_as_request(function: Callable[[], R]) -> R:
+def call_as_request[R](function: Callable[[], R]) -> R:
     """Call a function, and drop this thread's dead and old connections before and after."""
     _close_connections()
     try:
@@ -31,7 +28,7 @@ def call_as_request(function: Callable[[], R]) -> R:
         _close_connections()
 
 
-async def await_as_request(function: Callable[[], Awaitable[R]]) -> R:
+async def await_as_request[R](function: Callable[[], Awaitable[R]]) -> R:
     """Await what a function returns, and then close the connections that its database queries have used.
 
     Django runs a coroutine's queries on a thread, and by default all coroutines share one. There, one job would close

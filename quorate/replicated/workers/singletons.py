@@ -25,7 +25,7 @@ from collections.abc import Awaitable, Callable
 from concurrent.futures import CancelledError, Future
 from contextlib import suppress
 from functools import partial
-from typing import Final, ParamSpec, TypeVar
+from typing import Final
 
 from quorate.cleanup import outcome
 from quorate.client import Client
@@ -43,9 +43,6 @@ from transport.client.errors import ClientError, Unreachable
 from transport.system.greenlets import thread_starter
 from transport.telemetry.logs import logger, with_error_texts
 from transport.util.annotations import signature_of
-
-P = ParamSpec("P")
-R = TypeVar("R")
 
 RESTART_S: Final = 1.0
 """The pause before a process queues for the lock again, so that work which fails at once does not spin."""
@@ -126,7 +123,7 @@ class singleton(BackgroundTask):  # noqa: N801 - it is used like a function, as 
         return fence.wait_until_over(timeout_s)
 
     @staticmethod
-    def fenced(function: Callable[P, R]) -> Callable[P, R]:
+    def fenced[**P, R](function: Callable[P, R]) -> Callable[P, R]:
         """Wrap a function so that its commands take effect only while this run of the work holds the lock.
 
         Call this from inside the work, for a function or coroutine function that another thread will call, such as a

@@ -23,7 +23,7 @@ from collections import deque
 from collections.abc import Iterator
 from functools import cache
 from itertools import chain, islice
-from typing import Annotated, Final, TypeVar
+from typing import Annotated, Final
 
 from msgspec import Meta, Struct, msgpack
 
@@ -40,9 +40,6 @@ _FRAME_BYTES: Final = 1 << 20
 """A block's hot pairs and pages are divided into frames of about this size."""
 _LENGTH_BYTES: Final = 4
 _COMPARED_PAIRS: Final = 256
-
-T = TypeVar("T")
-M = TypeVar("M", bound=RecordMap)
 
 
 class _Map(Struct, array_like=True):
@@ -83,7 +80,7 @@ def map_pieces(records: RecordMap) -> Iterator[bytes]:
     return chain(*parts)
 
 
-def read_map(stream: ChunkStream, kind: type[M]) -> M:
+def read_map[M: RecordMap](stream: ChunkStream, kind: type[M]) -> M:
     """The map that `map_pieces` wrote. kind: `RecordMap`, or its subclass for an index. Raises BadSnapshotError."""
     made = kind()
     blocks = _load(stream, made)
@@ -121,7 +118,7 @@ def frame_of(content: object) -> bytes:
     return len(encoded).to_bytes(_LENGTH_BYTES) + encoded
 
 
-def read_frame(stream: ChunkStream, decode: Decode[T]) -> T:
+def read_frame[T](stream: ChunkStream, decode: Decode[T]) -> T:
     """The content of the next frame. Raises BadSnapshotError."""
     try:
         return decode(stream.take(int.from_bytes(stream.take(_LENGTH_BYTES))))

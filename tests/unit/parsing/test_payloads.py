@@ -145,7 +145,7 @@ def test_any_answer_is_a_value_or_an_error(seed: int, consistency: str) -> None:
         )
         try:
             asked(consistency)(damaged(answer, rng))
-        except (WireError, ValueError):
+        except WireError, ValueError:
             continue
 
 

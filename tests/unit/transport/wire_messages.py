@@ -11,7 +11,7 @@ class Sample(Struct, frozen=True):
 
     name: str
     entries: list[tuple[bytes, int, int]]
-    nested: "Nested"
+    nested: Nested
 
 
 class Nested(Struct, frozen=True):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-from typing import TypeVar
 
 from hypothesis import strategies as st
 
@@ -13,8 +12,6 @@ from actors.gossip.core import Swim
 from actors.gossip.member import Accusation, Intent, Liveness, MemberRecord
 from actors.gossip.messages import Ack, Effect, Gossip, Join, MemberChanged, Note, Ping, Send
 from actors.gossip.state import RESERVE
-
-M = TypeVar("M")
 
 ME = "id-me"
 DEAD = Liveness.DEAD
@@ -144,7 +141,7 @@ class Lone:
         return "\n".join(f"{step.event} by {step.by}: {step.detail}" for step in trail)
 
 
-def sent(effects: list[Effect], kind: type[M]) -> list[tuple[str, M]]:
+def sent[M](effects: list[Effect], kind: type[M]) -> list[tuple[str, M]]:
     """(address, message) of the messages of one class."""
     return [
         (effect.address, effect.message)

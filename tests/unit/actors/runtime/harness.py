@@ -150,7 +150,7 @@ class Stage:
         """Dead letters as (kind, receiver, reason), latest first."""
         return [(x["kind"], x["to"], x["reason"]) for x in self.system.dead_letters()["letters"]]
 
-    def cast(self, actor: type["Player"]) -> Callable[[Context], Actor]:
+    def cast(self, actor: type[Player]) -> Callable[[Context], Actor]:
         """A factory of players that note into this stage's log."""
         return lambda context: actor(context, self)
 

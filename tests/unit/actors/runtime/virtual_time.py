@@ -9,14 +9,12 @@ import asyncio
 import selectors
 from collections.abc import Callable, Coroutine
 from functools import wraps
-from typing import TYPE_CHECKING, Any, ParamSpec
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from selectors import SelectorKey
 
 STORY_LIMIT_S = 100_000.0
-
-P = ParamSpec("P")
 
 
 class _JumpingSelector(selectors.DefaultSelector):
@@ -54,7 +52,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         self._jumping.waited_s += seconds
 
 
-def story(test: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
+def story[**P](test: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
     """Run a test that is a coroutine on a loop in virtual time."""
 
     @wraps(test)

@@ -134,7 +134,7 @@ def test_random_patterns_are_matched_as_the_model_matches_them(seed):
         pattern = rng.choice(("^{}$", "^{}$", "^{}", "{}", "{}$|^b")).format(random_pattern(rng))
         try:
             model = create_model("Row", it=(str, Field(pattern=pattern)), __config__={"regex_engine": engine})
-        except (SchemaError, re.error):
+        except SchemaError, re.error:
             continue
         texts = ["".join(rng.choices("aaaaabb11 -.Aé²\n\x1c", k=rng.randrange(5))) for _ in range(30)]
         for setup in SETUPS:

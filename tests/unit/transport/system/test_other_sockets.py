@@ -12,7 +12,10 @@ from transport.system import forks, processes
 from transport.system.tcp import bytes_moved
 
 
-@pytest.mark.parametrize("look", [lambda _: processes.own_listeners(), lambda _: forks.label_ports("127.0.0.1", ()), bytes_moved, stays_on_host])
+@pytest.mark.parametrize(
+    "look",
+    [lambda _: processes.own_listeners(), lambda _: forks.label_ports("127.0.0.1", ()), bytes_moved, stays_on_host],
+)
 def test_a_blocking_socket_goes_on_blocking_in_a_program_with_a_default_timeout(look):
     """The driver of a database would fail with BlockingIOError."""
     with socket.socket() as drivers:

@@ -149,8 +149,8 @@ def test_a_lost_record_is_named(tmp_path: Path, what: str) -> None:
     damage(db)
     db._file.close()
 
-    with pytest.raises(CorruptFile, match=complaint) as caught:
-        content_of(RaftDb(tmp_path / "raft.db"))
+    with pytest.raises(CorruptFile, match=complaint) as caught, closing(RaftDb(tmp_path / "raft.db")) as damaged:
+        content_of(damaged)
     assert "--peer" in str(caught.value)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -18,10 +19,8 @@ def member(number: int, status: str = "alive", incarnation: int = 1) -> KnownMem
 
 def reopened(path: Path) -> SerfState:
     """What the next start reads."""
-    db = SerfDb(path)
-    state = db.load()
-    db.close()
-    return state
+    with closing(SerfDb(path)) as db:
+        return db.load()
 
 
 @pytest.fixture

@@ -29,6 +29,9 @@ REQUEST = "client.request"
 LIMITED_REQUEST = "client.limited"
 RESPONSE = "client.response"
 
+RESTORE_STEP: Final = "restore.step"
+"""An operation that needs no session. Payload: a step of storage/backup/staging.py. Answer: nil."""
+
 LINEARIZABLE = "linearizable"
 """The first of four consistencies of a read. The answer is no older than the moment it was asked for."""
 STALE = "stale"
@@ -69,17 +72,18 @@ class Code(StrEnum):
 
 
 NO_GATEWAY = "no_gateway"
-"""A further code: the server has no gateway, or one that is stopping. The request was certainly not carried out, so ask
-another server.
+"""The code of a response if the server has no gateway, or one that is stopping. The request was certainly not carried
+out, so ask another server. This is not a member of `Code`, so test for it before you call `Code(response.code)`.
 """
 
-OF_OTHER_CLUSTER: Final = b"\xc2"
+# These two payloads tell a special case of a code from its usual one. Each is one byte of valid MessagePack.
+OF_OTHER_CLUSTER: Final = b"\xc2"  # false
 """The payload of "no_leader" if the server belongs to another cluster. The client makes that response itself, from the
-server's refusal. The byte is MessagePack's false, and that of OVER_RATE is its true.
+server's refusal.
 """
-
-OVER_RATE: Final = b"\xc3"
+OVER_RATE: Final = b"\xc3"  # true
 """The payload of "overloaded" if this client is over its rate limit, while the server has room."""
+
 RENEW_OR_REVOKE: Final = array_prefix("renew", 1), array_prefix("revoke", 1)
 """The prefixes of the commands that renew and revoke a lease.  They are exempt from rate limits.
 
@@ -90,6 +94,8 @@ _Name = Annotated[str, msgspec.Meta(max_length=1_024)]
 """A name of bounded length: escaping megabytes for the log would take seconds."""
 
 
+# With `retry=False`, a gateway that has crashed over a request does not get it again after its restart. That has no
+# bearing on whether the client resends it.
 @message(REQUEST, retry=False)
 class Request(Struct, frozen=True, array_like=True):
     """A client's request. `payload` is MessagePack; its shape depends on `op`.
@@ -158,9 +164,6 @@ SESSION_OPEN: Final = "session.open"
 SESSION_PROPOSE: Final = "session.propose"
 """Payload: SessionCommands. Answer: one outcome for each of them, in order."""
 
-RESTORE_STEP: Final = "restore.step"
-"""Payload: a step of storage/backup/staging.py, which needs no session. Answer: nil."""
-
 NONCE_BYTES: Final = 8
 SESSION_ID_BYTES: Final = 16
 
@@ -179,7 +182,10 @@ NOT_NOW: Final = 1
 
 
 class Failure(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """In place of a result: the state machine raised an exception over the command or query, on every server."""
+    """In place of a result: the state machine has raised an exception, or its answer to a query is too large.
+
+    A command fails in this way on every server, but a query only on the one that has answered it.
+    """
 
     why: str
 

@@ -18,4 +18,5 @@ IDLE_S: Final = 75.0
 they could otherwise send a request just as the server closes."""
 
 BODY_TIMEOUT_S: Final = 20.0
-"""How long a body, of at most VALUE_BYTES_MAX, may take to arrive before the connection is closed."""
+"""How long a body may take to arrive before the connection is closed.  That has to suffice for the largest value, which
+has 1.5 MiB (VALUE_BYTES_MAX in storage/kv/messages/protocol.py)."""

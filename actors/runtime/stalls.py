@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 log = logger("quorate.watch")
 
 HANGS_S: Final = 10.0
-"""A handler that logs itself how long it took may run for this long before its stack is logged."""
+"""An excused handler, which warns of its own slowness, may run for this long before we log its stack."""
 BLOCKED_S: Final = 2.0
 """A loop that stands still for this long is blocked: other servers take this one for dead."""
 WARNS_S: Final = 300.0
@@ -47,7 +47,7 @@ class HandlerWatch:
     The stack can only be read while the handler runs, and then the event loop runs nothing else.  So a thread looks
     every `period_s`.  asyncio's debug mode would give the duration alone, and slows every callback.
 
-    The runtime sets `current` before each handler and clears it afterwards. That is one assignment, so the thread never
+    system.py sets `current` before each handler and clears it afterwards. That is one assignment, so the thread never
     sees half of it. Each call of a handler gets a new tuple, so `is` tells the calls apart.
     """
 
@@ -59,12 +59,13 @@ class HandlerWatch:
         self._reported: Running | None = None
         """The handler whose stack was logged last, so that it is logged only once."""
         self.excused: Running | None = None
-        """A handler that logs itself how long it takes."""
+        """The latest handler that has called `excuse` (actor.py), because it logs its own warning if it is slow.
+        Persistence does that for a slow disk."""
         self.explain: Callable[[], str] = lambda: ""
-        """The server may set this to explain a known cause of a blocked loop, and its remedy. It returns ""
-        otherwise."""
+        """Returns a known cause of a blocked loop with its remedy, or "". actors/server/wiring.py sets it for a
+        program's own state machine, which may hang in an entry."""
         self.overdue_s: Callable[[], float] = lambda: 0.0
-        """How overdue the loop's next measurement of its lag is. The system sets this to `LoopLag.overdue_s`."""
+        """How overdue the loop's next measurement of its lag is. system.py sets this to `LoopLag.overdue_s`."""
         self._late_looks = 0
         """How many looks in a row have found the loop late."""
         self._block: tuple[float, float, str] = (-inf, 0.0, "")

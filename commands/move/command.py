@@ -52,6 +52,8 @@ def _options_of(side: str) -> list[click.Parameter]:
     ]
 
 
+# The "size" of a revision is its number. etcd's revision rises only by one with each write, so a move into etcd makes
+# filler writes to reach the source's numbers. --renumber skips those.
 @click.command()
 @click.argument("source", type=Text(_urls))
 @click.argument("target", type=Text(_urls))
@@ -92,6 +94,7 @@ def move(follow: bool, replace: bool, renumber: bool, timeout: float, form: str,
 
     from commands.move.mover import Mover
 
+    # `given` has the two arguments, and the options such as --source-user, which are attached below this function.
     source, target = (
         _access(side, given[side], *(given[f"{side}_{option}"] for option in ("user", "cacert", "cert", "key")))
         for side in ("source", "target")
@@ -99,7 +102,8 @@ def move(follow: bool, replace: bool, renumber: bool, timeout: float, form: str,
     mover = Mover(lambda line: say(line, err=True), follow=follow, replace=replace, renumber=renumber)
 
     def interrupt(task: asyncio.Task[Any]) -> None:
-        # With --follow, the first signal after the initial copy starts the last step. Any other signal aborts the move.
+        # With --follow, the first signal after all keys were copied once (`is_in_step`) starts the last step. Any other
+        # signal aborts the move.
         if mover.is_following and mover.is_in_step:
             mover.is_following = False
             say("starting the last step. Press Ctrl-C again to abort the move", err=True)

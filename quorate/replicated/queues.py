@@ -1,28 +1,14 @@
 """`Queue`, as a method sees it, and as a handle names it for `consume`.
 
-Two kinds of keys occur here. An item's *stored key* is where the store has it. A *job key* is the text that a program
-gives, as in `append(mail, key="ann")`. The public methods call it `key`, while a variable `job` has a stored key.
-
-The *ready* items are under the queue's prefix. An appended item has a provisional stored key, and the store chooses the
-real one at the commit. So `append` reads nothing, and appends never conflict. Delayed, claimed and failed items are
+The *ready* items are under the queue's prefix. An appended item has a provisional *stored key*, and the store chooses
+the real one at the commit. So `append` reads nothing, and appends never conflict. Delayed, claimed and failed items are
 under other prefixes, which `state_prefix` gives.
 
-Most of the complexity here is for jobs with a job key:
+Most of the complexity here is for a *job key*, as in `append(mail, key="ann")`, with which a new job replaces a waiting
+one. `_append_keyed` explains how the store is asked to do that, and `_shown_at` what a method sees until then.
 
-- A *tag* is a digest of the job key. The job's stored key ends with it.
-- A *locator* is a key in the store that says where the waiting job with that tag is. Only the store can update it,
-  because only the store knows the real stored keys.
-- To add such a job, a transaction writes the job's provisional key to the locator, and calls `note_locator`. Because of
-  that note, the write is not stored as it is, but asks the store to replace the waiting job. `added_job(locator)` reads
-  the write back, or gives "". `pending.locators` has all noted locators, so we skip the extra work if that is empty.
-
-Until the commit, the transaction has both the old job and the new one. Say that the queue holds A, with the job key
-"ann", and then B, and that a method appends C with "ann". A scan finds A, B and C, but the commit will leave C and B.
-So `_shown_at` shows C at A's *place*, which is A's stored key, and shows nothing at C's own place.
-
-A `Queue` in a method has the queue's prefix in `_key`, and the objects that the run has read and changed in `_rows`.
-The methods `reader`, `writer`, `before_write` and `flushed` of those rows all return the run's transaction. `writer`
-and `before_write` raise in a query. `flushed` first tells the transaction of the assigned rows, so that scans see them.
+Each run of a method has its own transaction, but the runs of a *batch* share one commit. So a run also sees the jobs
+that the earlier runs of its batch have added.
 """
 
 from __future__ import annotations
@@ -52,14 +38,14 @@ if TYPE_CHECKING:
 
 
 KEY_CHARS_MAX: Final = 1_024
-"""The limit for a job key."""
+"""The limit for a job key, which is the `key` of the public methods."""
 
 _numbers: Final = count()
 """Numbers the delayed items of this process, so that their stored keys sort in the order of their appends."""
 
 
 class _JobKeys(KeyCodec):
-    """Turns a job key into the last part of its locator, so that locators can be prefetched like a table's rows."""
+    """Turns a job key into the end of its locator (see `_append_keyed`), so that `cancel` can prefetch locators."""
 
     def encode(self, key: Any) -> str:
         """The digest with which the key's locator ends."""
@@ -111,6 +97,8 @@ class Queue[V](Container):  # noqa: PLW1641 - unhashable, like a list
     """
 
     __slots__ = ()
+    # `_key` is the queue's prefix, and `_rows` has the objects that the run has read and changed. Its `reader` returns
+    # the run's transaction. So do `writer` and `before_write`, but they raise in a query.
     _rows: Rows
 
     def append(self, item: V, *, delay_s: float = 0, key: str | None = None) -> None:
@@ -143,21 +131,24 @@ class Queue[V](Container):  # noqa: PLW1641 - unhashable, like a list
         return f"{state_prefix(self._key, 'delayed')}{next(_numbers):016x}{secrets.token_hex(8)}/"
 
     def _append_keyed(self, item: V, delay_ms: int, tag: str) -> None:
-        """Append a job with a job key, in place of any job with that job key that this commit has already added.
+        """Append a job in place of the waiting one with the same job key. tag: the digest of that key.
 
-        A job that is already stored needs no read here, because the store itself replaces it at the commit.
+        Each tag has a *locator*, a key in the store that holds the stored key of the waiting job. Only the store can
+        update it, because only the store knows the real stored keys. So we write our provisional key there, and
+        `note_locator` turns that write into a request to replace the stored job at the commit. That needs no read.
+
+        But we ourselves have to replace a job that this batch has added. `added_job` gives its stored key, or "".
         """
         rows, locator = self._rows, locator_key(self._key, tag)
         transaction = rows.before_write(self._codec.label)
-        job = transaction.added_job(locator)
-        was_delayed, is_delayed = not job.startswith(self._key), delay_ms > 0
-        # `job` is the job that this commit has already added with this tag, or "". If it has not been removed again,
-        # the new item takes over its stored key, and so its place. But ready and delayed jobs have different prefixes,
-        # so that works only for a job of the same kind.
-        is_reusable = job and rows.has(job) and was_delayed == is_delayed
-        if not is_reusable:
-            if job:
-                rows.delete(job, self._codec)
+        added, is_delayed = transaction.added_job(locator), delay_ms > 0
+        # The new item takes over the added job's stored key, and so its place, unless that job was removed again. Ready
+        # and delayed jobs have different prefixes, so both jobs must also be of the same kind.
+        if added and rows.has(added) and added.startswith(self._key) == (not is_delayed):
+            job = added
+        else:
+            if added:
+                rows.delete(added, self._codec)
             # `append` only reserves a provisional key, with a placeholder as its value. `put_new` gives it the item.
             job = self._new_delayed_key() + tag if is_delayed else transaction.append(self._key, b"null", tag)
         transaction.note_locator(locator)
@@ -172,6 +163,8 @@ class Queue[V](Container):  # noqa: PLW1641 - unhashable, like a list
         A job that a consumer has claimed is no longer waiting, so its attempt goes on. If the result is True, the
         claimed job is not retried, because the waiting job had replaced it. If the result is False, its retries stay.
         """
+        # Say that a consumer is running job A. If B was appended with the same key, it has taken the place of A's
+        # retries, so nothing is left once we remove B and return True. Without B, we return False and change nothing.
         self._rows.before_write(self._codec.label)
         tag = checked_tag(key, f"the key of {self._codec.label}.cancel")
         locator = locator_key(self._key, tag)
@@ -190,17 +183,18 @@ class Queue[V](Container):  # noqa: PLW1641 - unhashable, like a list
         # A source without `speculation`, such as a store in memory, does no prefetching.
         if transaction.speculation is None or transaction.added_job(locator):
             return
-        # `expect_beside` adds the locators of the likely next job keys to the fetch of this one. If this locator then
-        # names a job that needs a fetch, `expect_jobs` adds the jobs that those locators name.
         if rows.lacks(locator):
-            rows.prefetch().expect_beside(job_key, RowOrigin(locator_key(self._key, ""), _JOB_KEYS, self._codec))
+            # Prefetching predicts the keys of tables, so we describe the locators as a table with job keys as its keys.
+            locators = RowOrigin(prefix=locator_key(self._key, ""), keys=_JOB_KEYS, codec=self._codec)
+            rows.prefetch().expect_beside(job_key, locators)  # The next fetch also brings the likely next locators.
         transaction.get(locator)
+        # If this locator's job needs a fetch, that one also brings the jobs of those other locators.
         rows.prefetch().expect_jobs(locator)
 
     def _waiting_job(self, locator: str) -> str:
         """The stored key of the waiting job with this locator, or "" if there is none.
 
-        If this commit has added a job, only that one counts, even if it has been removed again.
+        If this batch has added a job, only that one counts, even if it has been removed again.
         """
         transaction = self._rows.reader()
         if job := transaction.added_job(locator):
@@ -230,6 +224,7 @@ class Queue[V](Container):  # noqa: PLW1641 - unhashable, like a list
         errors = state_prefix(self._key, "errors")
         # The items and their reasons are in two ranges with the same order of ids, so the scans advance together. An
         # item may lack its reason. When the reasons run out, `reason_key` becomes a key after all of them.
+        # `flushed` is like `reader`, but first tells the transaction of the assigned rows, so that scans see them.
         transaction, reasons = rows.flushed(), rows.flushed().scan(errors, prefix_end(errors))
         reason_key, reason = "", b""
         for stored, raw in transaction.scan(prefix, prefix_end(prefix)):
@@ -284,10 +279,9 @@ class Queue[V](Container):  # noqa: PLW1641 - unhashable, like a list
         transaction.delete(stored)
         transaction.delete(state_prefix(self._key, "errors") + item_id)
         if locator := locator_key_of(stored):
-            # `resend` needs this note before it writes the locator. `drop` writes no locator, but needs the note too,
-            # because it makes the commit a `KeyedCommit`. The store refuses any other commit that deletes a failed job
-            # with a tag and appends to its queue, because that is how earlier releases resent a job and lost its job
-            # key. A method that calls `drop` and then `append` would look the same.
+            # `resend` needs this note before it writes the locator. `drop` needs it to show the store that we know of
+            # job keys. Earlier releases did not, and lost the key when they resent a job. So without the note, the
+            # store refuses to delete such a job and append to its queue in one commit, as `drop` and `append` may do.
             transaction.note_locator(locator)
         return raw
 
@@ -308,7 +302,7 @@ class Queue[V](Container):  # noqa: PLW1641 - unhashable, like a list
 
     def __len__(self) -> int:
         length, transaction = self._rows.count(self._key, prefix_end(self._key)), self._rows.reader()
-        if transaction.pending.locators:
+        if transaction.pending.locators:  # This is empty unless the batch has used a job key.
             # The count has both the new jobs and the stored ones that they will replace.
             length -= transaction.replaced_jobs(self._key)
         return length
@@ -365,6 +359,10 @@ class Queue[V](Container):  # noqa: PLW1641 - unhashable, like a list
     def _shown_at(self, stored: str, shown: set[str]) -> str:
         """Return the stored key of the item that the commit will leave at this place, or "" if it will leave none.
 
+        Until the commit, a scan finds both a replaced job and the new one. Say that the queue holds A, with the job key
+        "ann", and then B, and that a method appends C with "ann". A scan finds A, B and C, but the commit will leave C
+        and B. So we show C at A's *place*, which is A's stored key, and nothing at C's own place.
+
         shown: the new jobs that the loop has already shown, in the places of the jobs that they replace.
         """
         job = self._rows.reader().added_job(locator_key_of(stored))
@@ -382,7 +380,7 @@ class Queue[V](Container):  # noqa: PLW1641 - unhashable, like a list
         transaction = self._rows.reader()
         if not transaction.pending.locators:
             return
-        # If this transaction has added a job that takes the item's place, that is the one which the method has seen.
+        # If this batch has added a job that takes the item's place, that is the one which the method has seen.
         job = transaction.added_job(locator_key_of(stored))
         if job:
             self._rows.delete(job, self._codec)
@@ -421,7 +419,7 @@ class QueueReference(Queue[Any]):
 
 
 def checked_tag(key: object, what: str) -> str:
-    """The tag for a job key.  what: its name in an error."""
+    """The digest of a job key, with which the job's stored key ends.  what: the key's name in an error."""
     if not isinstance(key, str):
         raise TypeError(f"{what} must be a str, not {type(key).__name__}. Convert it with str()")
     if not 0 < len(key) <= KEY_CHARS_MAX:

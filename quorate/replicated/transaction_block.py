@@ -99,59 +99,79 @@ def _joined_or_new(handle: Any) -> Iterator[Any]:
 def _new_block(handle: Replicated, backend: Backend, opener: FrameType) -> Iterator[Any]:
     """Run one block from its start to its commit. opener: the frame with the `with` statement."""
     label, profile = _label_and_profile(type(handle).__name__, opener.f_code)
-    # A batch works on calls, so the block poses as the call of a command whose method nobody runs. `guard_of` gives the
-    # locks or the job's claim that the caller holds, which the commit checks.
+    # A batch works on calls, so the block poses as the call of a command whose method nobody runs.
     invocation = Invocation(_never_run, label, is_query=False)
-    call = MethodCall(invocation, backend.guard_of(invocation), timeout_of(backend.client), WaitClock())
-    # If the program retries the block after a Conflict, the batch recognizes the retry by `place`, and can reserve the
-    # contested rows for it. Making the batch also begins the run, which sets `call.transaction`.
-    place = id(backend.client), backend.prefix, opener.f_code
-    batch = InteractiveBatch(backend.link_for(call), backend.prefix, call, place)
-    call.transaction.runs_once = True  # Nothing may ask for a second run, because we cannot repeat the block.
-    # `Table.add` takes its keys through `run_aside`, outside the transaction. Otherwise two blocks that add rows to one
-    # table would conflict over the record of which keys are taken.
-    call.transaction.run_aside = partial(_run_aside, backend, batch)
+    call, batch = _begin(backend, invocation, opener)
     rows = _BlockRows(call.transaction, backend.prefix, label, profile, opener)
-    # Two objects have the rows, because they end differently. The program gets `state`, which loses the rows at the end
-    # and becomes a handle. `running` goes into RUNNING, and keeps them. A task that the block has started may find it
-    # in its copy of the context much later, and has to see that the rows are closed.
-    state, running = object.__new__(type(handle)), object.__new__(type(handle))
-    for copy in state, running:
-        vars(copy).update(vars(handle), _quorate_rows=rows)
+    # The program's `tx` loses the rows at the end, so that it stays usable after `with transaction(shop) as shop`.
+    state = _with_rows(handle, rows)
+    # The object in RUNNING must keep them, so it is a second one. A task that the block has started may find it in its
+    # copy of the context much later, and has to see that the rows are closed.
+    running = _with_rows(handle, rows)
     outer, outer_block = RUNNING.get(), OPEN_BLOCK.get()
     failure = None
     start_meter(call)  # The block is traced and counted like a call.
     try:
         with block_at_bookmark(backend, call):  # After the commit, this advances the caller's bookmark, if it has one.
             RUNNING.set(running)
-            # This makes `client.lock` refuse to be taken inside the block (quorate/held_locks.py).
-            OPEN_BLOCK.set(rows)
+            OPEN_BLOCK.set(rows)  # `client.lock` now refuses to be taken (quorate/held_locks.py).
             yield state
-            rows.reader()  # This raises if the block is ending in another thread.
-            backend.guard_of(invocation)  # This raises if the caller knows that it has lost its lock.
-            # This encodes the changed rows, and makes them the transaction's writes. False would ask for a second run.
-            if not rows.finish():
-                raise AssertionError("a block makes no guess, and so needs no second run")
-            # If the block has read a store that was restored since the class was checked, this waits for a new check.
-            backend.confirm_schema_check(call.transaction, rows.classes)
-            batch.commit()
+            _commit(backend, invocation, call, batch, rows)
     except BaseException as error:
         failure = error
         raise
     finally:
         rows.close()
         call.transaction.run_aside = None
-        del vars(state)["_quorate_rows"]  # After `with transaction(shop) as shop`, that is an ordinary object again.
+        del vars(state)["_quorate_rows"]  # It is a handle from now on.
         # A block in a generator may be closed from another context, whose own transaction must stay in place.
         if RUNNING.get() is running:
             RUNNING.set(outer)
             OPEN_BLOCK.set(outer_block)
         if call.pid == os.getpid():  # A forked child must not release what its parent holds.
             batch.close()
-        # The second argument is when the call began. We move that forward so that only the block's waits count, because
-        # the time of its own code holds up no other call.
-        stop_meter(call, perf_counter() - batch.waited_s, backend.prefix, backend.method_counts, failure)
+        # We meter only the block's waits, because the time of its own code holds up no other call.
+        began = perf_counter() - batch.waited_s
+        stop_meter(call, began, backend.prefix, backend.method_counts, failure)
         del failure  # Its traceback refers to this frame.
+
+
+def _begin(backend: Backend, invocation: Invocation[None], opener: FrameType) -> tuple[MethodCall, InteractiveBatch]:
+    """Make a block's call, and the batch that sends its requests. The batch begins the run, `call.transaction`."""
+    guard = backend.guard_of(invocation)  # The commit checks these locks, or this job's claim, of the caller.
+    call = MethodCall(invocation, guard, timeout_of(backend.client), WaitClock())
+    # If the program retries the block after a Conflict, the batch recognizes the retry by `place`, and can reserve the
+    # contested rows for it.
+    place = id(backend.client), backend.prefix, opener.f_code
+    batch = InteractiveBatch(backend.link_for(call), backend.prefix, call, place)
+    call.transaction.runs_once = True  # Nothing may ask for a second run, because we cannot repeat the block.
+    # `Table.add` takes its keys through `run_aside`, outside the transaction. Otherwise two blocks that add rows to one
+    # table would conflict over the record of which keys are taken.
+    call.transaction.run_aside = partial(_run_aside, backend, batch)
+    return call, batch
+
+
+def _with_rows(handle: Replicated, rows: Rows) -> Replicated:
+    """A copy of the handle whose fields read and write these rows."""
+    copy = object.__new__(type(handle))
+    vars(copy).update(vars(handle), _quorate_rows=rows)
+    return copy
+
+
+def _commit(
+    backend: Backend, invocation: Invocation[None], call: MethodCall, batch: InteractiveBatch, rows: _BlockRows
+) -> None:
+    """Commit a block whose body has ended without an exception."""
+    # We need neither result. These calls raise if the block is ending in another thread, or if its caller is known to
+    # have lost a lock or a claim since the block began.
+    rows.reader()
+    backend.guard_of(invocation)
+    # This encodes the changed rows, and makes them the transaction's writes. False would ask for a second run.
+    if not rows.finish():
+        raise AssertionError("a block makes no guess, and so needs no second run")
+    # If the block has read a store that was restored since the class was checked, this waits for a new check.
+    backend.confirm_schema_check(call.transaction, rows.classes)
+    batch.commit()
 
 
 def _run_aside(backend: Backend, batch: InteractiveBatch, command: Callable[[Transaction], Any]) -> Any:
@@ -172,8 +192,10 @@ class _BlockRows(Rows):
 
     def __init__(self, run: Transaction, scope: str, label: str, profile: MethodProfile, opener: FrameType) -> None:
         # Prefetching looks for keys among a method's arguments. For a block, the caller's variables take their place.
-        # The None says that these are not the rows of a query, so they may be changed.
-        super().__init__(run, scope, None, profile, tuple(filter(_may_hold_keys, opener.f_locals.values())))
+        variables = tuple(filter(_may_hold_keys, opener.f_locals.values()))
+        super().__init__(run, scope, query=None, profile=profile, arguments=variables)
+        # `run.runs_once` only forbids a second run. This has the rows record from the start what an ordinary run would
+        # get by running again: which objects have fields that this release does not know.
         self.avoid_second_run()
         self.opened_in = opener.f_code  # By this, methods.py tells a block's rows from a method's.
         self._label = label
@@ -217,13 +239,15 @@ def _this_thread() -> tuple[int, int]:
 def _opener(frame: FrameType) -> FrameType:
     """Walk up from our own frame to the program's frame with the `with` statement.
 
-    We pass over contextlib's frames, and over each generator that contextlib runs. Such a generator is `_joined_or_new`
-    or the program's own `@contextmanager` around `transaction`. It is paused while the block runs, so `_BlockRows`
-    would refuse every use if we took it for the opener.
+    That is the first frame that is neither contextlib's own, nor a generator that contextlib runs. Usually we pass
+    `_joined_or_new` and contextlib's `__enter__`, and stop at the function that has called that.
+
+    If the program has its own `@contextmanager` around `transaction`, we pass that in the same way. Its generator is
+    paused while the block runs, so `_BlockRows` would refuse every use if we took it for the opener.
     """
     while caller := frame.f_back:
         is_wrapper = frame.f_code.co_flags & inspect.CO_GENERATOR and _is_of_contextlib(caller)
-        if not (is_wrapper or _is_of_contextlib(frame)):
+        if not is_wrapper and not _is_of_contextlib(frame):
             break
         frame = caller
     return frame

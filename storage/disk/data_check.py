@@ -1,7 +1,8 @@
-"""Checks the data directory of a stopped server, and finds everything that is wrong with it.
+"""Checks the data directory of a stopped server, and reports what is wrong with it.
 
 The check covers the file of the cluster keys, every record of raft.db and serf.db, and whether these two databases
-belong to the same server and cluster. Unlike a starting server, it continues after the first error.
+belong to the same server and cluster. Unlike a starting server, it goes on to the other files after an error, and lists
+all damaged records of raft.db. In serf.db, it stops at the first damaged row.
 
 The check can change the files, because it opens them as a server does. If a crash has left an intact write-ahead log,
 that log is merged into its database. A database whose write-ahead log is damaged stays unchanged.
@@ -33,7 +34,7 @@ class FileProblem(Struct, frozen=True):
 
 
 class DataCheck(Struct, frozen=True):
-    """The result of a check."""
+    """The result of a check. `frozen` only forbids assignments, and the check fills the list and the dict in place."""
 
     findings: list[FileProblem] = field(default_factory=list)
     server: dict[str, object] = field(default_factory=dict)

@@ -4,7 +4,7 @@ A *commit* here is the end of an SQLite transaction, which waits until the data 
 slow commit would delay heartbeats and reads. But the way to `DiskThread` and back costs time too. So `CommitLatency`
 lets the loop commit a write of Raft's log by itself if all of these hold:
 
-- Most of the latest commits took less than SLOW_S.
+- The disk is fast, which means that more than about a quarter of the latest commits took less than SLOW_S.
 - No commit has stalled within the last WARY_S.
 - The previous write ended at most QUIET_S ago, so the writes come in a steady stream.
 
@@ -66,7 +66,7 @@ class CommitLatency:
             self._slow_score = max(self._slow_score - 3, 0)
 
     def stalled(self, ended_at: float) -> None:
-        """Record that a commit, of any file, took `STALL_S` or longer."""
+        """Record a stall. actors/persistence.py calls this if a commit of any file has taken `STALL_S` or longer."""
         self._stalled_at = ended_at
 
 

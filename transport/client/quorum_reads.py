@@ -6,9 +6,10 @@ majority is still in the leader's term, no later leader was elected before the r
 transport/protocol.py has the whole argument.
 
 Only a read that comes alone goes this way, because the leader confirms many reads at once more cheaply. Reads on a slow
-link do not go this way either, because `PATIENCE_S` would run out while the value is still on its way. If anything goes
-wrong, such as a paused follower or a deposed leader, the read is sent the usual way, and so are the reads of about the
-next `PAUSE_S`.
+link do not go this way either, because `PATIENCE_S` would run out while the value is still on its way.
+
+If the replies do not confirm the read, as with a paused follower or a deposed leader, it is sent the usual way, and so
+are the reads of about the next `PAUSE_S`. If a request cannot even be sent, only this one read goes the usual way.
 """
 
 from __future__ import annotations
@@ -38,7 +39,10 @@ class QuorumReads:
         """How many reads were confirmed this way."""
 
     def begin(self, now: float, call: Call, leader: str, followers: Sequence[str]) -> bool:
-        """Ask these servers, by their addresses; False when that is not possible."""
+        """Ask these servers, by their addresses. False means that the caller has to send the read the usual way.
+
+        followers: just enough voters to make a majority with the leader. `_asks_quorum` in client.py chooses them.
+        """
         # `pace_s` is how long the client's recent requests took.
         if now < self._pause_until or call.deadline <= now or self._calls.pace_s > PATIENCE_S / 2:
             return False
@@ -48,7 +52,6 @@ class QuorumReads:
             # Each server gets a call of its own, whose promise reports to `read`.
             asked = Call(ATTESTED, call.body, ends, _AnswerPromise(read), call.for_store, traces=call.traces)
             if not self._calls.send_to(now, address, [asked]):
-                # The caller sends the read the usual way.
                 read.outstanding = 0  # the answers to what was sent are ignored
                 return False
         return True

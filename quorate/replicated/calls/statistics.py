@@ -42,30 +42,39 @@ def rows_read(run: Transaction) -> int:
 
 
 def count_call(counts: MethodTable, scope: str, call: MethodCall, took_s: float, error: BaseException | None) -> None:
-    """Count a call, and the chained calls that were committed with it. scope: the prefix of its instance.
-
-    A consumer's call for one job may have the calls for its next jobs *chained* to it, so that they share one commit.
-    Those are in `call.followers`. Nobody waits for them, so nobody else would count them.
-    """
+    """Count a call, and the calls of any further jobs that shared its commit. scope: the prefix of its instance."""
     names = names_of(scope, call.label)
     if call.followers:
-        chained, call.followers = call.followers, ()
-        # `pending.writes` has the writes of the whole commit. A job's `guard.key` is its claim, which the job's run
-        # deletes. So a write to that key shows that the job was committed.
-        committed = () if error is not None else call.transaction.pending.writes
-        runs = [job.transaction for job in chained if job.guard and job.guard.key in committed and job.runs]
-        took_s /= 1 + len(runs)  # One consumer has handled all of these jobs in that time.
-        for run in runs:
-            counts.count(names, took_s, rows_read(run), len(run.writes), fetches=0, scope=scope)
+        took_s = _count_followers(counts, names, scope, call, took_s, has_committed=error is None)
     if error is None and not call.was_rejected:  # Nearly every call comes here, so this saves all the work it can.
         run = call.transaction
         read = rows_read(run) if run.scanned else len(run.read)
-        counts.count(names, took_s, read, len(run.writes), call.fetches, None, scope)
+        counts.count(names, took_s, read, len(run.writes), call.fetches, None, scope)  # None is for `trouble`, below.
         return
-    # The call has failed, or has lost a commit on its way. It has no transaction if its method has never run.
+    # The call has failed, or has lost a commit on its way. `call.runs` counts the runs of its method. If there was
+    # none, the call has no transaction.
     read = rows_read(call.transaction) if call.runs else 0
     written = len(call.transaction.writes) if error is None else 0
     has_failed = isinstance(error, Exception)  # An interrupt or a cancellation is no failure of the method.
     contested_field = field_of(call.contested)[:NAME_CHARS_MAX]  # "desk.seats", if it has lost over a row there
-    trouble = has_failed, call.conflicts, contested_field
+    trouble = has_failed, call.conflicts, contested_field  # These go into the columns for errors and lost commits.
     counts.count(names, took_s, read, written, call.fetches, trouble, scope)
+
+
+def _count_followers(
+    counts: MethodTable, names: Names, scope: str, call: MethodCall, took_s: float, *, has_committed: bool
+) -> float:
+    """Count the committed followers of a call, and return the share of `took_s` that is left for the call itself.
+
+    A consumer's call for one job may take the calls for its next jobs along into its commit. Those are its *followers*.
+    Nobody waits for them, so nobody else would count them.
+    """
+    followers, call.followers = call.followers, ()
+    # `pending.writes` has the writes of the whole commit. `job.guard.key` is the key of the consumer's claim on the
+    # job, which the job's run deletes. So a write to that key shows that the job was committed.
+    written = call.transaction.pending.writes if has_committed else ()
+    committed = [job.transaction for job in followers if job.guard and job.guard.key in written and job.runs > 0]
+    share_s = took_s / (1 + len(committed))  # One consumer has handled all of these jobs in that time.
+    for run in committed:
+        counts.count(names, share_s, rows_read(run), len(run.writes), fetches=0, scope=scope)
+    return share_s

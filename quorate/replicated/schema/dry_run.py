@@ -1,11 +1,14 @@
 """Runs the check of a deploy for `check_shape`, so that the test refuses what the deploy would, with the same ids.
 
-A deploy (compatibility.py) compares the class with the last entry of the *registry*, which is the stored list of its
-releases. That gives *risks*, and a risk becomes a finding if a stored row satisfies its predicate `is_shown_by`.
+A deploy (compatibility.py) compares the class with its last release in the *registry*, the stored list of its releases.
+Each change that could harm a row is a *risk*, which the deploy refuses only if it finds such a row in the store.
 
-The test has no store, but only the shape file. So `refusals` makes a registry with one entry from that file, and looks
-at the file's sample rows in place of the stored ones. Besides the shape, such an entry needs the defaults, the members
-of enums and a few more facts. `notes_for` collects these *notes* when the file is written.
+The test has no store, but only the shape file. So `refusals` rebuilds the last release from that file, and assumes that
+the store has any row that the old class could write. There are two exceptions. A changed default counts only if one of
+the file's sample rows lacks the field, and shape_file.py itself tries validators and indexes on those samples.
+
+To rebuild the release, we need more than its shape, such as its defaults and the members of its enums. `notes_for`
+collects these *notes* when the file is written.
 
 The parameter `declared` is always the class of this process, and its `entry` describes it in the registry's form.
 """
@@ -32,7 +35,8 @@ from storage.kv.messages.index_entries import IndexPart, tree_of
 class SavedRelease(msgspec.Struct, omit_defaults=True):
     """The notes in the file. Their JSON is a stored format.
 
-    A field of a record is named by its *place*, which is the record's name in the shape and its own, as "users.role".
+    A *path* such as "users.home.city" leads to a field. If several paths lead to the same field, as when a user's
+    `home` and `work` are both an `Address`, the first one is the field's *place*. So each place is also a path.
     """
 
     members: dict[str, list[tuple[str, str]]] = {}
@@ -51,22 +55,16 @@ class SavedRelease(msgspec.Struct, omit_defaults=True):
 def notes_for(declared: ClassSchema, samples: Mapping[str, SampleHistory]) -> SavedRelease:
     """Return the notes for the file that will have these samples.
 
-    They have the default of each plain field, but that of a record's field only if some sample lacks the field. Any
-    other default may change freely, because no row reads it. Those that the user has declared to vary are left out too.
+    Any default that they leave out may change freely. That goes for those that no sample reads, and for those that the
+    user has declared to vary.
     """
     shape, defaults, own = declared.shape(), declared.defaults, declared.entry
     members = dict(sorted(own.facts.members.items()))
     notes = SavedRelease(members=members, unenforced=own.facts.unenforced, text_bytes=own.text_bytes)
     varying = {path for history in samples.values() for path in history.varies}
-    for field, kind in shape.fields.items():
-        rows = [*map(tree_of, _rows_of(samples.get(field)))]
-        places = [field]
-        for name in sorted(shape.records_in([kind])):
-            # These are the JSON objects of this record in all samples. `kind.of[-1]` is the type of a whole row.
-            records = [record for row in rows for record in records_in(shape, kind.of[-1], row, name)]
-            lacking = [key for key in shape.records[name].fields if any(key not in record for record in records)]
-            places += [f"{name}.{key}" for key in lacking]
-        for place in places:
+    for field in shape.fields:
+        # A plain field's own default always counts, because an instance reads it until the field is first assigned.
+        for place in [field, *_places_left_out(shape, field, samples.get(field))]:
             if place in defaults and place not in varying:
                 notes.defaults[place] = redacted(defaults.value(place), defaults.is_public, SHORT_DIGEST)
         for layout in sorted(declared.codecs[field].indexes, key=lambda layout: layout.names):
@@ -76,6 +74,18 @@ def notes_for(declared: ClassSchema, samples: Mapping[str, SampleHistory]) -> Sa
                 parts = [(part.name, part.default not in (None, b"null")) for part in layout.definition.parts]
                 notes.unique.setdefault(field, []).append(parts)
     return notes
+
+
+def _places_left_out(shape: Shape, field: str, history: SampleHistory | None) -> list[str]:
+    """The places within a field of the class for which some sample has no value, and so reads the default."""
+    kind, rows = shape.fields[field], [*map(tree_of, _rows_of(history))]
+    places = []
+    for name in sorted(shape.records_in([kind])):
+        # These are the JSON objects of this record in all samples. `kind.of[-1]` is the type of a whole row.
+        records = [record for row in rows for record in records_in(shape, kind.of[-1], row, name)]
+        lacking = [key for key in shape.records[name].fields if any(key not in record for record in records)]
+        places += [f"{name}.{key}" for key in lacking]
+    return places
 
 
 def refusals(
@@ -90,18 +100,7 @@ def refusals(
     All arguments after `declared` come from the file. `removed` has the paths of the fields that earlier versions had.
     `notes` is None in a file of Quorate 0.11.0 or earlier, and `samples` in one of 0.5.0.
     """
-    own = declared.entry
-    # With the class's own name (`by`) and `is_script`, the entry counts as a release of the same program, so all rules
-    # apply. Without notes, it has no defaults or members to compare, and stores its bytes as the class does.
-    last = SchemaVersion(own.by, old, is_script=own.is_script, removed=removed, reads=DefaultsAndEnums())
-    last.text_bytes = notes.text_bytes if notes else own.text_bytes
-    if notes:
-        last.reads = DefaultsAndEnums(notes.members, notes.defaults, notes.unenforced)
-    # The file has no fingerprints of validators, because those differ between versions of Python. So we pretend that
-    # the validators of every field have changed: the last release had none ("") where the class has some, and made-up
-    # ones where the class has none. That gives us the ids of a deploy's findings, in case the samples show any harm.
-    last.validators = {field: "" if field in own.validators else "unknown" for field in old.fields}
-    check = CompatibilityCheck(declared, Registry([last]))
+    check = CompatibilityCheck(declared, Registry([_last_release(declared.entry, old, notes, removed)]))
     # We pass no accepted ids, because our caller also needs the accepted findings, to match them with its own.
     found = [finding for risk in check.risks(()) for finding in _confirmed(risk, samples)]
     # A deploy has two more reasons to refuse: a newly declared unique value that Quorate would not keep unique, and a
@@ -117,17 +116,36 @@ def refusals(
     return found
 
 
+def _last_release(own: SchemaVersion, old: Shape, notes: SavedRelease | None, removed: list[str]) -> SchemaVersion:
+    """Make the registry's entry for the class that wrote the file. own: the entry of the present class."""
+    # With the class's own name (`by`) and `is_script`, the entry counts as a release of the same program, so all rules
+    # apply. Without notes, it has no defaults or members to compare, and stores its bytes as the class does.
+    last = SchemaVersion(own.by, old, is_script=own.is_script, removed=removed, reads=DefaultsAndEnums())
+    last.text_bytes = notes.text_bytes if notes else own.text_bytes
+    if notes:
+        last.reads = DefaultsAndEnums(notes.members, notes.defaults, notes.unenforced)
+    # The file has no fingerprints of validators, because those differ between versions of Python. So we cannot tell
+    # whether a field's validators have changed, and make the check suspect those of every field.
+    last.validators = {field: _other_fingerprint(own, field) for field in old.fields}
+    return last
+
+
+def _other_fingerprint(own: SchemaVersion, field: str) -> str:
+    """A fingerprint that is sure to count as a change from the field's present validators. "" means no validators."""
+    return "" if field in own.validators else "unknown"
+
+
 def _confirmed(risk: SchemaRisk, samples: Mapping[str, SampleHistory] | None) -> Iterator[SchemaFinding]:
     """Yield the finding of a risk, unless it concerns a default that no sample reads."""
     if risk.finding.is_of_table:
-        # This risk blames a table's validators or indexes, and we pass it on unconfirmed. shape_file.py discards it
-        # unless its own review of the samples has found the same harm, and then uses only its id.
+        # This is only a suspicion of a table's validators or indexes. shape_file.py discards it unless its own review
+        # of the samples has found the same harm, and then uses only its id.
         yield risk.finding
         return
     rows = _rows_of((samples or {}).get(risk.field))
-    # A default matters only if some row lacks its field. Any other change harms some row that the old class can write.
     # A risk with `ask_factory` is about a default too: `confirmed` calls the factory, and gives None if it is harmless.
     is_of_default = risk.finding.is_of_default or risk.ask_factory is not None
+    # `is_shown_by` takes a row's key and its JSON, and says whether the change harms that row. A sample has no key.
     if is_of_default and risk.is_shown_by and not any(risk.is_shown_by(None, row) for row in rows):
         return
     if finding := risk.confirmed():

@@ -8,7 +8,7 @@ For example, with the keys "a" to "z" and `offset=3`, the source's page begins a
 before "d", which `SplitSource` knows to have three rows, and scans from "d" on.
 
 The *source* is the state that the run reads, such as the rows that a client has fetched. `Transaction.split` wraps it
-in a `SplitSource` at the first offset. A page is asked for as `(start, end, reverse, limit)`.
+in a `SplitSource` at the first offset.
 """
 
 from __future__ import annotations
@@ -24,22 +24,23 @@ if TYPE_CHECKING:
 
 
 def skip_rows(
-    run: Transaction, index: StoredIndex | None, page: PageRequest, offset: int, count: Callable[[Range], int]
+    run: Transaction, index: StoredIndex | None, request: PageRequest, offset: int, count: Callable[[Range], int]
 ) -> tuple[Range, int]:
     """Skip at most `offset` rows. Returns the rest of the range, and how many of its rows the caller has yet to drop.
 
     index: the index in which the range lies, or None for a range of a table.
-    page: the request for the first page of the whole range.
+    request: asks for the first page of the whole range.
     count: how many rows the run sees in a range, with its own writes.
     """
-    if page[0] >= page[1]:  # The range is empty.
-        return page[:2], 0
+    start, end, reverse, limit = request
+    if start >= end:  # The range is empty.
+        return (start, end), 0
     # The source skips only stored rows, so it goes too far if the run has inserted some. With `offset=3` and two
     # inserted rows before "d", the run counts five rows in the skipped part. So we try again, and ask the source to
     # skip `margin` fewer. If it then skips too few, as also after deletions, the caller drops the others.
     margin = 0
     while margin < offset:
-        parts = run.split(index, OffsetPage(*page, offset - margin))
+        parts = run.split(index, OffsetPage(start, end, reverse, limit, offset - margin))
         if parts is None:
             break
         passed, rest = parts
@@ -49,7 +50,7 @@ def skip_rows(
         # The margin grows by the excess, and also doubles, so that few tries are needed.
         margin = 2 * margin + skipped - offset
     # The source cannot skip rows, or the margin has used up the offset. The caller has to read and drop them all.
-    return page[:2], offset
+    return (start, end), offset
 
 
 class SplitSource:
@@ -69,12 +70,12 @@ class SplitSource:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._source, name)
 
-    def split(self, index: StoredIndex | None, page: OffsetPage) -> tuple[Range, Range] | None:
+    def split(self, index: StoredIndex | None, request: OffsetPage) -> tuple[Range, Range] | None:
         """The range that the offset covers, and the rest; None if the source cannot skip rows."""
-        answer = self._source.page_at(index, page)
+        answer = self._source.page_at(index, request)
         if answer is None:
             return None
-        start, end, reverse, limit, offset = page
+        start, end, reverse, limit, offset = request
         rows, _ = answer
         if not rows:  # The offset lies beyond the last row. All is skipped, and the source will have to count that.
             return (start, end), (end, end)
@@ -91,9 +92,9 @@ class SplitSource:
         """The first rows of a range, and whether more follow."""
         return self._latest.get((start, end, reverse, limit)) or self._source.page(start, end, reverse, limit)
 
-    def lookup(self, index: StoredIndex, page: PageRequest, /) -> Rows | None:
+    def lookup(self, index: StoredIndex, request: PageRequest, /) -> Rows | None:
         """Like `page`, for an index. None means that the store has no such index."""
-        return self._latest.get(page) or self._source.lookup(index, page)
+        return self._latest.get(request) or self._source.lookup(index, request)
 
     def count(self, start: str, end: str, /) -> int:
         """How many rows a range has."""

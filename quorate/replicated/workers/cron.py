@@ -76,7 +76,11 @@ class Cron:
         return span[bisect_right(span, until_s, key=self.next_after)] if span else None
 
     def nearest(self, time_s: int) -> int:
-        """The due time that is nearest to this time, or the earlier of two that are equally near."""
+        """The due time that is nearest to this time, or the earlier of two that are equally near.
+
+        When a release changes a schedule, timetable.py uses this to match the old runs with the new times. If a daily
+        job moves from 03:00 to 04:00, today's run at 03:00 stands for the one at 04:00, so the job does not run twice.
+        """
         next_s = self.next_after(time_s)
         # Look back by `next_s - time_s` seconds, and by one more, because `last_between` leaves out its lower bound.
         return self.last_between(2 * time_s - next_s - 1, time_s) or next_s

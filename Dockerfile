@@ -1,20 +1,18 @@
 # docker build --tag quorate .
 # Settings are variables such as QUORATE_BIND: deploy/container/compose.yaml has those of a cluster.
-ARG BASE=debian:bookworm-slim
+ARG BASE=python:3.15-slim
 
-FROM ${BASE} AS python
-RUN apt-get update \
-    && DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends ca-certificates python3 tini \
-    && apt-get clean && rm -rf /var/lib/apt/lists/*
-
-FROM python AS build
-RUN apt-get update && apt-get install --yes --no-install-recommends python3-pip
+FROM ${BASE} AS build
 COPY . /source
 ARG EXTRAS=grpc,s3
 RUN python3 -m venv --without-pip /opt/quorate \
     && python3 -m pip --python /opt/quorate/bin/python install --no-cache-dir "/source[${EXTRAS}]"
 
-FROM python
+FROM ${BASE}
+RUN apt-get update && apt-get install --yes --no-install-recommends tini && apt-get clean && rm -rf /var/lib/apt/lists/*
+# A server needs no pip. The base has no bytecode, and the user below cannot write any,
+# so every probe would compile the standard library again.
+RUN python3 -m pip uninstall --yes pip && python3 -m compileall -q /usr/local/lib
 RUN useradd --uid 7946 --user-group --home-dir /var/lib/quorate --shell /usr/sbin/nologin quorate \
     && install --directory --owner quorate --group quorate /var/lib/quorate /etc/quorate
 COPY --from=build /opt/quorate /opt/quorate

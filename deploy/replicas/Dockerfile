@@ -5,27 +5,24 @@
 # For your own application, install Quorate with the extra s3, and copy the lines in docs/operations/deploy.md.
 # The command at the end of this file works only together with GUNICORN_CMD_ARGS and web_worker.py.
 # To encrypt the backups, give each replica the secret QUORATE_BACKUP_KEY_TEXT, from `quorate keys generate --text`.
-ARG BASE=debian:bookworm-slim
+ARG BASE=python:3.15-slim
 
-FROM ${BASE} AS python
-RUN apt-get update \
-    && DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends ca-certificates python3 \
-    && apt-get clean && rm -rf /var/lib/apt/lists/*
-
-FROM python AS build
-RUN apt-get update && apt-get install --yes --no-install-recommends python3-pip
+FROM ${BASE} AS build
 COPY . /source
 RUN python3 -m venv --without-pip /opt/bookings \
     && python3 -m pip --python /opt/bookings/bin/python install --no-cache-dir "/source[s3]" \
         --requirement /source/deploy/replicas/requirements.txt
 
-FROM python
+FROM ${BASE}
+# The base has no bytecode, and the user below cannot write any, so every process would compile the standard library.
+RUN python3 -m compileall -q /usr/local/lib
 RUN useradd --uid 7946 --user-group --home-dir /var/lib/bookings --shell /usr/sbin/nologin bookings \
     && install --directory --owner bookings --group bookings /var/lib/bookings /var/backups/bookings /run/secrets
 COPY --from=build /opt/bookings /opt/bookings
 COPY examples/bookings /opt/bookings/src/examples/bookings
 COPY deploy/replicas/app.py /opt/bookings/src/app.py
 COPY deploy/replicas/web_worker.py /opt/bookings/src/web_worker.py
+# PATH leaves out /usr/local/bin, whose pip would install packages where the application does not find them.
 ENV PATH=/opt/bookings/bin:/usr/bin:/bin PYTHONPATH=/opt/bookings/src
 ENV GUNICORN_CMD_ARGS="--bind 0.0.0.0:8000 --worker-class web_worker.Worker" WEB_CONCURRENCY=2
 USER 7946:7946

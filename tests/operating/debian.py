@@ -1,15 +1,15 @@
-"""A plain Debian in a folder, for a systemd to boot in and for the image to be built on (Debian: debootstrap)."""
+"""Debian with Python in a folder, for a systemd to boot in and for the image to be built on (Debian: debootstrap)."""
 
 from __future__ import annotations
 
 import os
 import shutil
 import subprocess
-from pathlib import Path
 
+from tests.support.base_image import PACKAGES, PYTHON, SUITE, add_python, let_pip_download
 from tests.support.command import ROOT
 
-KEPT = ROOT / "build" / "debian"
+KEPT = ROOT / "build" / f"{SUITE}-python{PYTHON}"
 
 
 def call(*command, **options):
@@ -24,12 +24,15 @@ def call(*command, **options):
 
 def debian():
     """The folder.  It is made once, and stays until `make clean`."""
-    pip = KEPT / "etc/pip.conf"
-    if not pip.exists():
-        KEPT.mkdir(parents=True, exist_ok=True)
-        call("unshare", "--mount", "debootstrap", "--variant=minbase", "bookworm", KEPT)
-        call("chroot", KEPT, "sh", "-ec", "apt-get clean; rm -r /var/lib/apt/lists/* /usr/share/doc /usr/share/locale")
-        # Behind a proxy, pip has to trust the authorities that this machine trusts.
-        shutil.copy(Path("/etc/ssl/certs/ca-certificates.crt"), KEPT / "etc/pip.crt")
-        pip.write_text("[global]\ncert = /etc/pip.crt\n")
+    if not KEPT.exists():
+        partial = KEPT.with_name(f"{KEPT.name}.new")
+        shutil.rmtree(partial, ignore_errors=True)
+        partial.mkdir(parents=True)
+        call("unshare", "--mount", "debootstrap", "--variant=minbase", f"--include={PACKAGES}", SUITE, partial)
+        call(
+            "chroot", partial, "sh", "-ec", "apt-get clean; rm -r /var/lib/apt/lists/* /usr/share/doc /usr/share/locale"
+        )
+        add_python(partial, call)
+        let_pip_download(partial)
+        partial.rename(KEPT)
     return KEPT

@@ -40,7 +40,7 @@ def image(tmp_path_factory):
 
 
 def test_the_image_alone(image, hosts, tmp_path):
-    """It serves without settings, has no build tools, passes signals on and leaves no zombies."""
+    """It serves without settings, has bytecode but no build tools, passes signals on and leaves no zombies."""
     config, host = image.config, hosts.add("alone")
     mounts = {path: (volume(image, path, tmp_path / "data"), False) for path in config["Volumes"]}
     alone = Container(image, host, config["Entrypoint"] + config["Cmd"], {}, mounts)
@@ -50,6 +50,8 @@ def test_the_image_alone(image, hosts, tmp_path):
 
     assert alone.passes("id", "-un") == "quorate"
     assert alone.exec("which", "cc", "gcc", "make", "git", "pip", "pip3").out == ""
+    assert not list(image.files.glob("usr/local/lib/*/site-packages/pip"))
+    assert list(image.files.glob("usr/local/lib/*/asyncio/__pycache__/*.pyc"))
     orphan = alone.passes("sh", "-c", "sleep 1 & echo $!")
     alone.passes("test", "!", "-e", f"/proc/{orphan}")
     os.kill(alone.init, signal.SIGUSR1)

@@ -19,18 +19,19 @@ from tests.support.waiting import wait_until
 pytestmark = [pytest.mark.operating, pytest.mark.long, pytest.mark.timeout(1800)]
 
 CONFIG = "/etc/quorate/quorate.toml"
+PATH = "/usr/local/bin:/usr/sbin:/usr/bin"
 
 
 @pytest.fixture(scope="module")
 def root(tmp_path_factory):
-    """Debian with systemd, and Quorate in /opt/quorate."""
+    """Debian with systemd and Python, and Quorate in /opt/quorate."""
     made = tmp_path_factory.mktemp("systemd") / "root"
     call("cp", "-a", debian(), made)
     call(sys.executable, "-m", "hatchling", "build", "--target=wheel", f"--directory={made}/root", cwd=ROOT)
-    install = """apt-get update; apt-get install --yes --no-install-recommends systemd dbus python3-venv curl
+    install = """apt-get update; apt-get install --yes --no-install-recommends systemd dbus curl
         python3 -m venv /opt/quorate; /opt/quorate/bin/pip install "$(echo /root/*.whl)[grpc]"
         rm /etc/hostname; : >/etc/machine-id; : >/etc/resolv.conf"""
-    call("chroot", made, "env", "-i", "PATH=/usr/sbin:/usr/bin", "sh", "-ec", install)
+    call("chroot", made, "env", "-i", f"PATH={PATH}", "sh", "-ec", install)
     return made
 
 
@@ -213,7 +214,7 @@ def test_the_unit_of_the_application(hosts, root, tmp_path):
     # pip needs the name service that the root was made with, and the hosts must have none.
     shutil.copy(debian() / "etc/resolv.conf", own / "etc")
     script = "\n".join([prepare, *install, ": >/etc/resolv.conf"]).replace("'.[s3]'", '"$(echo /root/*.whl)[s3]"')
-    call("chroot", own, "env", "-i", "PATH=/usr/sbin:/usr/bin", "sh", "-ec", script)
+    call("chroot", own, "env", "-i", f"PATH={PATH}", "sh", "-ec", script)
 
     def book(machine, guest):
         def look():

@@ -11,6 +11,8 @@ import pytest
 
 from tests.containers import table
 from tests.replicas.recipe import COMMAND, RECIPES, VARIABLES, instructions
+from tests.support import base_image
+from tests.support.command import ROOT
 from tests.support.pages import blocks
 from transport.spelling import truth
 
@@ -22,6 +24,11 @@ def test_the_page_shows_the_last_lines_of_the_dockerfile() -> None:
 
     assert (RECIPES / "Dockerfile").read_text("utf-8").rpartition("\nCMD ")[0].endswith(settings)
     assert set(re.findall(r"QUORATE_\w+", shown)) == {name for name in VARIABLES if name.startswith("QUORATE_")}
+
+
+@pytest.mark.parametrize("file", ["Dockerfile", "deploy/replicas/Dockerfile"])
+def test_the_dockerfiles_start_from_the_image_that_the_labs_imitate(file: str) -> None:
+    assert base_image.base_of(ROOT / file) == base_image.IMAGE
 
 
 def test_the_unit_has_the_variables_and_the_command_of_the_image() -> None:

@@ -87,8 +87,8 @@ def main(folder, recipes, steps):
     try:
         check_host()
         _lock(folder)
-        prepare(folder)
         copy_sources(folder / "share")
+        prepare(folder)
         for name in recipes:
             if chosen := [step for step in STEPS if step in steps and applies(name, step)]:
                 failed += try_recipe(folder, name, chosen)

@@ -13,6 +13,7 @@ from pathlib import Path
 from zlib import crc32
 
 from tests.containers.machine import DOCKER_SOCKET, HUB, LabError, Machine
+from tests.containers.needs import RELEASES, base_folder
 from tests.replicas.recipe import COMMAND, VARIABLES
 from tests.support.command import ROOT
 from tests.support.releases import PREVIOUS, export
@@ -97,16 +98,16 @@ class Lab:
 
     def build_images(self):
         """Build localhost/bookings, with a tag for each release."""
-        base = f"base:{crc32((self.folder / 'base/wheels/wanted.txt').read_bytes())}"
-        if not self.hub.run(f"docker images --quiet {base}"):
-            subprocess.run(["tar", "-C", "base", "-cf", "share/base.tar", "."], cwd=self.folder, check=True)
-            self.hub.run(f"docker import /lab/base.tar {base}; rm /lab/base.tar")
-        self.hub.run(f"docker tag {base} debian:bookworm-slim")
+        for release in RELEASES:
+            root = base_folder(self.folder, release)
+            base = f"{root.name}:{crc32((root / 'wheels/wanted.txt').read_bytes())}"
+            if not self.hub.run(f"docker images --quiet {base}"):
+                subprocess.run(["tar", "-C", root, "-cf", self.folder / "share/base.tar", "."], check=True)
+                self.hub.run(f"docker import /lab/base.tar {base}; rm /lab/base.tar")
+            self.hub.run(f"docker tag {base} base:{release}")
         build = "docker build --quiet --tag localhost/bookings"
-        for_each(
-            ("previous", "current"),
-            lambda release: self.hub.run(f"cd /lab/{release}; {build}:{release} --file deploy/replicas/Dockerfile ."),
-        )
+        options = "--file deploy/replicas/Dockerfile --build-arg BASE=base"
+        for_each(RELEASES, lambda release: self.hub.run(f"cd /lab/{release}; {build}:{release} {options}:{release} ."))
         for release, line in CHANGES.items():
             change = f"USER 0\nRUN echo '{line}' >>/opt/bookings/src/app.py\nUSER 7946:7946"
             self.hub.run(f"{build}:{release} -", f"FROM localhost/bookings:current\n{change}")
@@ -121,7 +122,7 @@ class Lab:
     def start_kubernetes(self):
         """Start the control plane, the bucket, and nodes that have the images."""
         self._start_control_plane()
-        pause = 'FROM debian:bookworm-slim\nENTRYPOINT ["tini", "--", "sleep", "infinity"]'
+        pause = 'FROM base:current\nENTRYPOINT ["tini", "--", "sleep", "infinity"]'
         self.hub.run("docker build --quiet --tag localhost/pause -", pause)
         self.hub.run("docker save --output /lab/images.tar localhost/pause localhost/bookings")
         for_each((self._start_bucket, self._start_nodes), lambda start: start())

@@ -7,8 +7,10 @@ import shutil
 import subprocess
 import sys
 import tomllib
+from functools import partial
 
 from tests.containers.machine import NAMESPACES, LabError, own_cgroups
+from tests.support import base_image
 from tests.support.command import ROOT
 from tests.support.releases import PREVIOUS, commit_of
 
@@ -17,7 +19,7 @@ TOOLS = (
     "docker.io,docker-cli,docker-buildx,docker-compose,containerd,containernetworking-plugins,iptables,iproute2,"
     "mount,procps,tini,etcd-server,dnsmasq-base,openssl,curl"
 )
-BASE = "ca-certificates,python3,python3-pip,tini,passwd"
+RELEASES = ("previous", "current")
 KUBERNETES = ("coredns", "kubernetes-node=1.34", "kubernetes-server=1.34", "kubernetes-client=1.34")
 
 
@@ -28,7 +30,7 @@ def check_host():
     if missing := [package for program, package in PROGRAMS.items() if not shutil.which(program)]:
         raise LabError(f"the lab lacks programs: on Debian, run apt-get install {' '.join(missing)}")
     if not shutil.which("micromamba"):
-        raise LabError("the lab gets Kubernetes from conda-forge: install micromamba")
+        raise LabError("the lab gets Kubernetes and Python from conda-forge: install micromamba")
     if "memory" not in own_cgroups():
         raise LabError("the lab needs cgroups of version 1: boot a machine with systemd.unified_cgroup_hierarchy=0")
     for folder in own_cgroups().values():
@@ -40,22 +42,44 @@ def check_host():
 
 
 def prepare(folder):
-    """Fetch what the folder lacks: the machines' root, Kubernetes, SeaweedFS and the base image."""
+    """Fetch what the folder lacks: the machines' root, Kubernetes, SeaweedFS and the base images.
+
+    The sources of both releases must be in the folder already, since they say which base and wheels they need.
+    """
     _debian(folder / "tools", "trixie", TOOLS)
-    _debian(folder / "base", "bookworm", BASE)
     _conda(folder / "share/conda", "kubelet", *KUBERNETES)
     _conda(folder / "share/seaweedfs", "weed", "seaweedfs=4.18")
-    _add_wheels(folder / "base")
+    for release in RELEASES:
+        root, image = base_folder(folder, release), _base_of(folder, release)
+        if image == base_image.IMAGE:
+            # The pods' pause container is built on it too, and runs tini.
+            _debian(root, base_image.SUITE, f"{base_image.PACKAGES},tini", with_python=True)
+        elif image == "debian:bookworm-slim":  # Release 0.11.0 uses Debian's own Python.
+            _debian(root, "bookworm", "ca-certificates,passwd,python3,python3-pip")
+        else:
+            raise LabError(f"the lab has no stand-in for {image}, the base of the {release} release")
+        _add_wheels(root, folder / "share" / release)
 
 
-def _debian(root, suite, packages):
+def base_folder(folder, release):
+    """The root of the stand-in for a release's base image."""
+    return folder / f"{release}-{_base_of(folder, release).replace(':', '-')}"
+
+
+def _base_of(folder, release):
+    return base_image.base_of(folder / "share" / release / "deploy/replicas/Dockerfile")
+
+
+def _debian(root, suite, packages, with_python=False):
     if not root.exists():
         print(f"installing Debian {suite} in {root} (once) ...", flush=True)
-        partial = root.with_suffix(".new")
-        shutil.rmtree(partial, ignore_errors=True)
+        new = root.with_name(f"{root.name}.new")
+        shutil.rmtree(new, ignore_errors=True)
         options = ["--variant=apt", "--dpkgopt=force-unsafe-io", f"--include={packages}"]
-        _run("cannot install Debian", "unshare", "--mount", "mmdebstrap", "--quiet", *options, suite, partial)
-        partial.rename(root)
+        _run("cannot install Debian", "unshare", "--mount", "mmdebstrap", "--quiet", *options, suite, new)
+        if with_python:
+            base_image.add_python(new, partial(_run, "cannot install Python"))
+        new.rename(root)
 
 
 def _conda(prefix, program, *packages):
@@ -64,21 +88,24 @@ def _conda(prefix, program, *packages):
         _run(f"cannot install {program}", "micromamba", "create", *options, *packages)
 
 
-def _add_wheels(base):
+def _add_wheels(base, sources):
     """The base image holds all that the Dockerfile installs, so that it builds unchanged without a network."""
-    file = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))
+    file = tomllib.loads((sources / "pyproject.toml").read_text("utf-8"))
     wanted = [
         *file["build-system"]["requires"],
         *file["project"]["dependencies"],
         *file["project"]["optional-dependencies"]["s3"],
-        *(ROOT / "deploy/replicas/requirements.txt").read_text("utf-8").splitlines(),
+        *(sources / "deploy/replicas/requirements.txt").read_text("utf-8").splitlines(),
     ]
     record = base / "wheels/wanted.txt"
     if record.exists() and record.read_text().splitlines() == wanted:
         return
-    if sys.version_info[:2] != (3, 11):
-        raise LabError("the image's wheels are for Python 3.11: run make clean containers PYTHON=python3.11")
-    _run("cannot fetch the wheels", sys.executable, "-m", "pip", "wheel", "-q", "-w", record.parent, *wanted)
+    base_image.let_pip_download(base)
+    # The image's own pip chooses wheels that fit its Python. It gets few variables, as some name the host's files.
+    proxies = [f"{name}={value}" for name, value in os.environ.items() if name.lower().endswith("_proxy")]
+    env = ["env", "-i", "PATH=/usr/local/bin:/usr/bin", *proxies]
+    pip = ["python3", "-B", "-m", "pip", "wheel", "--quiet", "--no-cache-dir"]
+    _run("cannot fetch the wheels", "chroot", base, *env, *pip, "--wheel-dir=/wheels", *wanted)
     (base / "etc/apt/sources.list").write_text("")
     (base / "etc/pip.conf").write_text("[global]\nno-index = true\nfind-links = /wheels\n")
     record.write_text("\n".join(wanted))

@@ -306,9 +306,15 @@ def stored_items(value: Any, items: dict[Any, Any], known: list[Any], stored: li
             return contents[index] in readings[index]
         return _agree(stored[index], known[index]) or is_dump_of(items[index], stored[index], known[index])
 
-    # Usually nothing has moved. Otherwise we search the stored trees for each item's content.
     if may_be_in_order and all(map(is_in_place, range(len(stored)))):
-        return stored
+        return stored  # Nothing has moved, which is the usual case.
+    return _search_sources(contents, known, stored, readings)
+
+
+def _search_sources(
+    contents: list[tuple[type, bytes]], known: list[Any], stored: list[Any], readings: list[set[Any]]
+) -> list[Any] | None:
+    """`stored_items` for items that have moved. `contents` goes with `known`, and `readings` with `stored`."""
     # For each content, this has all stored trees that it may have been read from.
     sources: dict[tuple[type, bytes | None], list[Any]] = defaultdict(list)
     for tree, reading in zip(stored, readings, strict=True):

@@ -7,15 +7,10 @@ rename at each level of the JSON, and `_translated` only follows that plan.
 Names are exchanged, and never overwritten. If a stored row also has a `full_name`, the record sees that value as the
 unknown field `name`. So a translation loses nothing, and can always be reversed.
 
-We call `full_name` the field's *own* name. Writing turns own names into stored ones, and reading does the reverse. A
-*step* leads one level down in the JSON, and is a name in an object or a position in an array.
+We call `full_name` the field's *own* name. Writing turns own names into stored ones, and reading does the reverse.
 
 The hard case is a union, whose members may need different renames. If a *tag* such as `kind: Literal["cat"]` tells
 them apart, each member gets a plan of its own. Otherwise one plan has to suit all of them, or the class is refused.
-
-The plans are made from the class's shape (shapes.py), in which a `Type` has a `kind`, its inner types in `of`, and the
-members of a union in `options()`. The kind "member" is a constant from an enum or a `Literal`, whose JSON is its
-`name`. `StoredNames.by_record` maps a record's name in that shape to its renames: `{"users": {"full_name": "name"}}`.
 """
 
 from __future__ import annotations
@@ -36,7 +31,12 @@ _split: Final = msgspec.json.Decoder(dict[str, Raw] | list[Raw] | None).decode
 
 
 class Renamer:
-    """Translates the rows of one field of a class. Raises TypeError if a row would not show which names it needs."""
+    """Translates the rows of one field of a class. Raises TypeError if a row would not show which names it needs.
+
+    names: The class's renames. `names.by_record` has them under each record's name in the class's shape, as in
+        `{"users": {"full_name": "name"}}`.
+    row: The type of the field's rows in that shape.
+    """
 
     def __init__(self, names: StoredNames, row: Type, label: str) -> None:
         self._writing = _Planner(names, label, is_reading=False).plans([row])
@@ -71,7 +71,10 @@ class Renamer:
 
 @dataclass(slots=True)
 class _Plan:
-    """What to do with a JSON object or array. A plan has either `tag` and `by_tag`, or the other three fields."""
+    """What to do with a JSON object or array. A plan has either `tag` and `by_tag`, or the other three fields.
+
+    A *step* leads one level down in the JSON. It is a name in an object, or a position in an array, such as "0".
+    """
 
     names: dict[str, str] = field(default_factory=dict)
     """The new name of each step that changes."""
@@ -122,7 +125,11 @@ class _Step(NamedTuple):
 
 
 class _Planner:
-    """Makes the plans for one direction."""
+    """Makes the plans for one direction, from the types in the class's shape (shapes.py).
+
+    A `Type` has a `kind` such as "record" or "list", and its inner types in `of`. Its `options()` are the members of a
+    union, or else the type itself.
+    """
 
     def __init__(self, names: StoredNames, label: str, *, is_reading: bool) -> None:
         self._names, self._shape, self._label, self._is_reading = names, names.shape, label, is_reading
@@ -171,16 +178,16 @@ class _Planner:
             for option in options:
                 step_type = self._steps(option).get(step, _Step("", ANY)).type
                 tags += [(tag, option) for tag in step_type.options()]
-            # The step is a tag if all its possible values are constants, and no two options share one.
-            if len({tag.name for tag, _ in tags if tag.kind == "member"}) == len(tags):
+            # The kind "member" is a constant from an enum or a `Literal`, and has its JSON as its name.
+            constants = {tag.name for tag, _ in tags if tag.kind == "member"}
+            if len(constants) == len(tags):  # All possible values are constants, and no two options share one.
                 return _Plan(tag=step, by_tag={tag.name: self._shared([option]) for tag, option in tags})
         return None
 
     def _shared(self, options: list[Type]) -> _Plan:
         """One plan that is right for all these options. Raises TypeError if they need different plans."""
         steps_by_option = [*map(self._steps, options)]
-        # The other options are dicts, lists, sets and "any". They have no steps of their own, so their item can be at
-        # any step.
+        # Dicts, lists, sets and "any" have no steps of their own, so their item can be at any step.
         collections = [option for option in options if option.kind not in ("record", "tuple")]
         item_types = [collection.of[-1] if collection.of else ANY for collection in collections]
         # `pairs` has each step of each option with its new name, and `names` only those that change.
@@ -196,10 +203,17 @@ class _Planner:
                 "row does not show whether it holds that record or another member of its union. First give each member "
                 'a field such as `kind: Literal["cat"]`, or keep the old name'
             )
-        # Complete the exchange. If `full_name` becomes `name`, then a `name` in the row has to become `full_name`.
-        taken, freed = sorted({*names.values()} - {*names}), sorted({*names} - {*names.values()})
-        names.update(zip(taken, freed, strict=False))
+        _complete_exchange(names)
         inner = {}
         for name, _ in pairs:
             inner[name] = self.plans([steps[name].type for steps in steps_by_option if name in steps] + item_types)
-        return _Plan(names, inner, self.plans(item_types))
+        return _Plan(names=names, inner=inner, rest=self.plans(item_types))
+
+
+def _complete_exchange(names: dict[str, str]) -> None:
+    """Add the renames that keep a value from being overwritten.
+
+    If `full_name` becomes `name`, then a `name` that is already in the row has to become `full_name`.
+    """
+    taken, freed = sorted({*names.values()} - {*names}), sorted({*names} - {*names.values()})
+    names.update(zip(taken, freed, strict=False))

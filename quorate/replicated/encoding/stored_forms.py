@@ -6,16 +6,10 @@ field's *form*. index_layout.py asks for it when a class declares an index.
 
 index_layout.py refuses an index on a field that declares a serializer directly. But a serializer can also hide in a
 union, a type alias or the model's config, and only the model knows them all. So we never interpret a serializer. We put
-the value into a blank instance, and have the model write that. Sample values then show in which *order* the servers can
-index the result.
+the value into a blank instance, and have the model write that.
 
-An order tells the servers how to turn a stored value into an *entry*, which is the text under which they index it. It
-is "plain" for a bool, an int or a text, "json" for any other JSON, or "time:" with a format of `strftime`. Some classes
-have their own, such as "uuid". A field's *usual* order is the one that it would have without a serializer. An order
-*suits* a stored value if the servers can make an entry of it.
-
-Beware of two similar names. The type `Kind` is the servers' word for an order, while the parameter `kind` is the Python
-class of the field's values.
+The servers must also be told an *order* (their type `Kind`), which says how to turn what is stored into an *entry*, the
+text under which they index the row. `order_of` finds one by trying the form on sample values.
 """
 
 from __future__ import annotations
@@ -83,19 +77,19 @@ def is_converted(model: Any, name: str) -> bool:
     return any("serialization" in part or "schema_ref" in part for part in parts_of_field)
 
 
-def form_of(model: Any, name: str, kind: Any) -> Form | None:
+def form_of(model: Any, name: str, value_class: Any) -> Form | None:
     """Return the form of a model's field, or None if the model's own `model_dump` stores it under another name.
 
     A serializer that refuses our sample raises ValueError. That proves nothing, so the field then gets a form too.
     """
     with suppress(ValueError):
-        tree = _dumped(model, name, _sample(kind))
+        tree = _dumped(model, name, _sample(value_class))
         if tree and name not in tree:  # An empty tree only means that the model leaves this sample out.
             return None
     return partial(_written, model, name)
 
 
-def item_form_of(model: Any, name: str, kind: Any, collection: type) -> Form | None:
+def item_form_of(model: Any, name: str, value_class: Any, collection: type) -> Form | None:
     """How a model stores each item of a field. None if it does not store them as a list."""
 
     def form(item: Any) -> Any:
@@ -104,13 +98,16 @@ def item_form_of(model: Any, name: str, kind: Any, collection: type) -> Form | N
         return stored[0] if type(stored) is list and len(stored) == 1 else OMITTED
 
     with suppress(ValueError):
-        if form(_sample(kind)) is OMITTED:
+        if form(_sample(value_class)) is OMITTED:
             return None
     return form
 
 
-def order_of(form: Form, kind: Any, usual: Kind) -> Kind | None:
+def order_of(form: Form, value_class: Any, usual: Kind) -> Kind | None:
     """Return the order in which the servers can index a form, as far as a sample shows.
+
+    usual: The order that the field would have without a serializer. Some classes have their own, such as "uuid". The
+        other orders are "plain" for a bool, an int or a text, "time:" with a format of `strftime`, and "json".
 
     Equal values must get equal entries, or a lookup would miss rows. So we write the sample and an equal value, and
     take the first of the usual order, "plain" and a "time:" order that gives both results the same entry.
@@ -119,16 +116,16 @@ def order_of(form: Form, kind: Any, usual: Kind) -> Kind | None:
     instant may have different entries in different time zones. The result is None if even that fails, as when a
     serializer encrypts the value anew each time.
     """
-    sample = _sample(kind)
+    sample = _sample(value_class)
     try:
-        stored, stored_equal = form(sample), form(sample)
-        is_steady = stored == stored_equal
+        stored, stored_again = form(sample), form(sample)
+        is_repeatable = stored == stored_again
         # If the form shows the time zone, one instant has several spellings. The equal value is then the same instant
         # in another zone. A form that ignores the zone would fail that test in every order, so it is spared.
-        if sample is _MOMENT and form(_MOMENT.replace(tzinfo=_EAST)) != stored:
-            stored_equal = form(_MOMENT.astimezone(_EAST))
+        shows_zone = sample is _MOMENT and form(_MOMENT.replace(tzinfo=_EAST)) != stored
+        stored_equal = form(_MOMENT.astimezone(_EAST)) if shows_zone else stored_again
     except ValueError:  # The serializer refuses our sample.
-        return _order_by_spares(form, kind, usual)
+        return _order_by_spares(form, value_class, usual)
     if stored is OMITTED:
         return usual  # The model does not write the sample, so we learn nothing from it.
     for order in (usual, "plain"):
@@ -138,7 +135,7 @@ def order_of(form: Form, kind: Any, usual: Kind) -> Kind | None:
         time_order = _time_order(form) if sample is _MOMENT else None
         if time_order and _has_one_entry(time_order, stored, stored_equal):
             return time_order
-    return "json" if is_steady and _has_one_entry("json", stored) else None
+    return "json" if is_repeatable and _has_one_entry("json", stored) else None
 
 
 def _time_order(form: Form) -> Kind | None:
@@ -152,34 +149,39 @@ def _time_order(form: Form) -> Kind | None:
 
 
 def has_entry(order: Kind, stored: Any) -> bool:
-    """Whether an order suits a stored value."""
+    """Whether the servers can make an entry of a stored value in this order."""
     return _index_by(order).entry_of_tree([stored]) is not None
 
 
-def takes_samples(form: Form, kind: Any) -> bool:
+def takes_samples(form: Form, value_class: Any) -> bool:
     """Whether a serializer takes any of our samples. If not, we do not know what it stores."""
-    for sample in (_sample(kind), *_spares(kind)):
+    for sample in (_sample(value_class), *_spares(value_class)):
         with suppress(ValueError):
             form(sample)
             return True
     return False
 
 
-def _spares(kind: Any) -> list[Any]:
-    return [*kind] if issubclass(kind, Enum) else [sample for sample in _SPARE_SAMPLES if type(sample) is kind]
+def _spares(value_class: Any) -> list[Any]:
+    if issubclass(value_class, Enum):
+        return [*value_class]
+    return [sample for sample in _SPARE_SAMPLES if type(sample) is value_class]
 
 
-def _order_by_spares(form: Form, kind: Any, usual: Kind) -> Kind:
-    """Return the first order that suits the first spare sample which the serializer takes, or else the usual one."""
-    for sample in _spares(kind):
+def _order_by_spares(form: Form, value_class: Any, usual: Kind) -> Kind:
+    """Find a spare sample that the serializer takes, and return the first order in which it has an entry.
+
+    If there is no such sample or no such order, the result is the usual order.
+    """
+    for sample in _spares(value_class):
         with suppress(ValueError):
             stored = form(sample)
             return next((order for order in (usual, "plain", "json") if has_entry(order, stored)), usual)
     return usual
 
 
-def _sample(kind: Any) -> Any:
-    return next(iter(kind), None) if issubclass(kind, Enum) else _SAMPLES[kind]
+def _sample(value_class: Any) -> Any:
+    return next(iter(value_class), None) if issubclass(value_class, Enum) else _SAMPLES[value_class]
 
 
 @cache
@@ -189,8 +191,8 @@ def _index_by(order: Kind) -> IndexDefinition:
 
 
 def _has_one_entry(order: Kind, *stored: Any) -> bool:
-    """Whether all these stored forms get the same entry in an index of this order."""
-    entries = {_index_by(order).entry_of_tree([form]) for form in stored}
+    """Whether all these stored values get the same entry in an index of this order."""
+    entries = {_index_by(order).entry_of_tree([value]) for value in stored}
     return len(entries) == 1 and None not in entries
 
 

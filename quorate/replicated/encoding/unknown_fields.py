@@ -14,30 +14,19 @@ of the record whose place it takes. The exception is a *removed* field, which an
 program that erases a person with a blank record must not keep that person's old phone number. If we cannot tell whose
 fields are whose, the command is refused, because a wrong guess would give one person's data to another.
 
-A `TypedDict` drops unknown keys too, so a dict counts as a record here.
-
-These words recur below:
-
-- A *tree* is parsed JSON, and a *place* is a name or an index in it. `children(value, tree)` gives the object that was
-  written to each place.
-- A *part* is always a `DecodedPart`. In spite of its name, `parts_of(value)` lists plain *objects*: the value itself,
-  and all records and collections in it.
-- An object is *alive* if some row holds it after the command, and *gone* if none does.
-- A *run* is one execution of a command's method. A collision makes the method run again.
-- An *heir* is a new record that inherits unknown fields. An *orphan* is a gone record whose fields have no heir.
-- A part is *opaque* if it has unknown fields that we cannot assign to a record, as when a serializer has changed its
-  form. It can only be written back as it was stored.
-- An `Envelope` stands for an object into which a serializer has wrapped a record's fields.
-
-A record that a command writes gets its unknown fields in the first of these ways that applies:
+So a record that a command writes gets its unknown fields in the first of these ways that applies:
 
 1. If it was read, it keeps its own.
-2. If it is new, it inherits those of the record that was at its place, provided that this one is gone or that the new
-   record was clearly made from it. In a list, `_earlier_items` decides which record that is.
-3. Otherwise it gets none. `refuse_stray_copies` and `refuse_moved_equals` then check that it is no copy of an orphan.
+2. If it is new, it inherits those of the record that was at its place, provided that no row holds that one any more, or
+   that the new record was clearly made from it. In a list, `_earlier_items` decides which record that is.
+3. Otherwise it gets none. `refuse_stray_copies` and `refuse_moved_equals` then check that it is no copy of a record
+   whose fields would be lost.
 
 We recognise a copy by identity, because `replace` and its like put the very same objects into the new record's fields.
 At the end, `_merged_row` checks that the added fields do not change what this release reads.
+
+A `TypedDict` drops unknown keys too, so a dict counts as a record here. As in json_trees.py, a *tree* is parsed JSON,
+a *place* is a name or an index in it, and `children(value, tree)` gives the object that was written to each place.
 """
 
 from __future__ import annotations
@@ -73,7 +62,11 @@ from quorate.replicated.encoding.values import SCALARS, MissingFields, ValueCode
 
 @dataclass(slots=True, eq=False)
 class DecodedPart:
-    """A record or a collection as it was read."""
+    """A record or a collection as it was read. In this file, a *part* is always one of these.
+
+    Do not confuse it with the result of `parts_of(value)`, which lists the program's own objects: the value itself, and
+    all records and collections in it.
+    """
 
     value: Any
     known: Any
@@ -87,22 +80,26 @@ class DecodedPart:
     held: dict[Any, Any] = field(default_factory=dict)
     """The objects in a record's fields when it was read, by their names. A copy of the record shares them."""
     is_opaque: bool = False
-    """Whether it has unknown fields that we cannot assign to a record, so that it can only be kept as it is."""
+    """Whether it has unknown fields that we cannot assign to a record, as when a serializer has changed its form. An
+    opaque part can only be written back as it was stored."""
     records: list[Any] = field(default_factory=list)
     """The records in an opaque part."""
     has_unknown: bool = False
     """Whether it has unknown fields, at any depth."""
     removed: Collection[str] = ()
-    """The names of the removed fields of its record's class, which an heir does not get. `merge` sets them."""
+    """The names of the removed fields of its record's class, which a new record does not inherit. Set by `merge`."""
 
     def heritable_fields(self) -> dict[Any, Any]:
-        """The unknown fields that a new record inherits, with those in the record's envelope."""
+        """The unknown fields that a new record inherits.
+
+        That includes those in an `Envelope`, the object into which a serializer has wrapped the record's fields.
+        """
         envelopes = (inner.fields for inner in self.inner.values() if isinstance(inner.value, Envelope))
         fields = ChainMap(self.fields, *envelopes)
         return {name: item for name, item in fields.items() if str(name) not in self.removed}
 
     def for_heir(self) -> DecodedPart:
-        """A copy of the part without the removed fields."""
+        """A copy of the part without the removed fields, for an *heir*, which is a new record that inherits from it."""
         fields = {name: item for name, item in self.fields.items() if str(name) not in self.removed}
         if fields and isinstance(self.stored, list):
             # In an array, a removed field becomes null, because the items after it must keep their positions.
@@ -213,11 +210,11 @@ class UnknownFields(msgspec.Struct, eq=False):
             if removed:
                 self._note_removed(removed, writes)
         merge = _Merge(self._parts, self._in_opaque, were_read, alive)
-        # Which records are orphans is known only once all rows are planned, because a record may move between rows.
+        # A record may move between rows, so we can tell whose fields would be lost only once all rows are planned.
         plans = [(write, merge.plan(write)) for write in writes]
         merge.refuse_stray_copies()
         merge.refuse_moved_equals()
-        return ((write.key, _merged_row(write, *plan)) for write, plan in plans)
+        return ((write.key, _merged_row(write, tree, additions)) for write, (tree, additions) in plans)
 
     def references(self) -> Counter[int]:
         """Count the references that this object keeps to each object of the rows, by the object's id.
@@ -263,13 +260,12 @@ def _decoded_part(value: Any, known: Any, stored: Any) -> DecodedPart:
     part = DecodedPart(value, known, stored, held=members(value) if is_record(value) else {})
     if type(known) is not type(stored) or not isinstance(known, dict | list):
         return part  # The value is written as a scalar, or in another form than it was stored in.
-    # `inner` has the object at each place of `known`, and `places` the stored tree at the same place. In a collection,
-    # the stored items may be in another order, so `stored_items` has to match them.
-    inner = children(value, known)
-    places: Any = stored
-    if inner is not None and isinstance(known, list) and not is_record(value):
-        places = stored_items(value, inner, known, stored)
-    if inner is None or places is None:
+    objects = children(value, known)
+    # This has the stored tree for each place of `known`. A collection's items may be stored in another order.
+    sources: Any = stored
+    if objects is not None and isinstance(known, list) and not is_record(value):
+        sources = stored_items(value, objects, known, stored)
+    if objects is None or sources is None:
         # We cannot match the items. That matters only if something would be lost, as when a set has merged two records
         # that differ only in unknown fields.
         records = _records_in(value)
@@ -288,10 +284,10 @@ def _decoded_part(value: Any, known: Any, stored: Any) -> DecodedPart:
                 part.inner[name] = _decoded_part(item, tree, stored[name])
     elif is_record(value):
         part.fields = dict(list(enumerate(stored))[_array_length(value) :])  # An array's unknown fields are at its end.
-    for place, item in inner.items():
-        is_stored = place in places if isinstance(places, dict) else place < len(places)
+    for place, item in objects.items():
+        is_stored = place in sources if isinstance(sources, dict) else place < len(sources)
         if is_stored and isinstance(known[place], dict | list):
-            part.inner[place] = _decoded_part(item, known[place], places[place])
+            part.inner[place] = _decoded_part(item, known[place], sources[place])
     part.has_unknown = bool(part.fields) or any(item.has_unknown for item in part.inner.values())
     return part
 
@@ -317,8 +313,12 @@ class _Addition:
 class _Merge:
     """Finds the owners of unknown fields in the rows that a command writes.
 
-    parts, in_opaque: as in `UnknownFields`. were_read: the ids of all objects that were read.
-    alive: the ids of the objects that are in some row after the command. The others are gone.
+    An object is *alive* if some row holds it after the command, and *gone* if none does. An *orphan* is a gone record
+    whose unknown fields no other record has inherited.
+
+    parts, in_opaque: as in `UnknownFields`.
+    were_read: the ids of all objects that were read.
+    alive: the ids of all objects that are alive.
     """
 
     def __init__(
@@ -559,49 +559,54 @@ class _Merge:
 
         items, tree: the collection's present objects by their places, and its new JSON. part: how it was read.
         """
-        # At first, `gone` has all old items that have left this collection, even those that are alive in another place.
-        # `new` has the places of the possible heirs.
-        old = part.inner
         items = {place: unwrapped(item) for place, item in items.items()}
         present = {id(item) for item in items.values()}
-        gone = {place: inner for place, inner in old.items() if id(inner.value) not in present}
-        had_unknown_keys = any(map(_has_unknown_keys, gone.values()))
+        # These old items have left this collection. They may still be alive in another place.
+        left = {place: inner for place, inner in part.inner.items() if id(inner.value) not in present}
+        had_unknown_keys = any(map(_has_unknown_keys, left.values()))
         new = [place for place, item in items.items() if self._can_inherit(item, counts_collections=had_unknown_keys)]
-        if not new or not any(inner.has_unknown for inner in gone.values()):
+        if not new or not any(inner.has_unknown for inner in left.values()):
             return {}  # There is no heir, or nothing to inherit.
         # The collection keeps its places if it has an order and its old length, and each remaining item is where it
         # was.
         keeps_places = (
             not isinstance(value, set | frozenset)
             and len(tree) == len(part.known)
-            and all(place in gone or items[place] is inner.value for place, inner in old.items())
+            and all(place in left or items[place] is inner.value for place, inner in part.inner.items())
         )
         is_named_tuple = hasattr(value, "_fields")
-        if keeps_places and (len(gone) == 1 or tree == part.known or is_named_tuple):
+        if keeps_places and (len(left) == 1 or tree == part.known or is_named_tuple):
             # The positions are reliable: only one item has left, as after `items[2] = replace(items[2], done=True)`, or
             # the JSON is as it was, or each position is a field with a name.
-            return gone
-        if not any(map(self._has_orphans, gone.values())):
+            return left
+        if not any(map(self._has_orphans, left.values())):
             return {}  # The old items have moved elsewhere, with their fields.
-        # From here on, `gone` has only the items that no row holds any more.
-        gone = {place: inner for place, inner in gone.items() if id(inner.value) not in self._alive}
-        # We pair the equal items first, and then the rest by their positions if those can be trusted.
+
+        # We pair the new items with the gone ones: the equal items first, and then the rest by their positions.
+        gone = {place: inner for place, inner in left.items() if id(inner.value) not in self._alive}
         found = _pair_equal({place: (items[place], tree[place]) for place in new}, gone, keeps_places)
         taken = set(found.values())
         unpaired_old = {place: inner for place, inner in gone.items() if inner not in taken}
         unpaired_new = {place: items[place] for place in new if place not in found}
         if keeps_places:
             return found | self._pair_by_position(unpaired_new, tree, unpaired_old)
-        if id(value) not in self._were_read and self._were_read.isdisjoint(present):
-            # The collection and all its items are new, as when it has been edited in a browser. So a changed item has
-            # no object in common with its original, and `refuse_stray_copies` would not notice that it is a copy.
-            lost = {type(inner.value) for inner in unpaired_old.values() if self._has_orphans(inner)}
-            if any(type(item) in lost for item in unpaired_new.values()):
-                raise _AmbiguousOwnerError(
-                    f"a new {type(value).__name__} has items that may be changed copies of the old items; "
-                    f"{_ADVICE_FOR_WHOLE_ROWS}"
-                )
+        is_all_new = id(value) not in self._were_read and self._were_read.isdisjoint(present)
+        if is_all_new:
+            self._refuse_changed_copies(value, unpaired_new.values(), unpaired_old.values())
         return found
+
+    def _refuse_changed_copies(self, collection: Any, new: Iterable[Any], gone: Iterable[DecodedPart]) -> None:
+        """Refuse a wholly new collection if one of its items may be a changed copy of an orphan.
+
+        Such a collection may have been edited in a browser. A changed item then has no object in common with its
+        original, so `refuse_stray_copies` would not notice that it is a copy.
+        """
+        lost_classes = {type(part.value) for part in gone if self._has_orphans(part)}
+        if any(type(item) in lost_classes for item in new):
+            raise _AmbiguousOwnerError(
+                f"a new {type(collection).__name__} has items that may be changed copies of the old items; "
+                f"{_ADVICE_FOR_WHOLE_ROWS}"
+            )
 
     def _pair_by_position(
         self, new: dict[Any, Any], tree: list[Any], gone: dict[Any, DecodedPart]
@@ -707,6 +712,10 @@ def _is_interned(item: Any) -> bool:
     return isinstance(item, str | bytes) and len(item) == 1
 
 
+type _FieldFilter = Callable[[tuple[type, Any]], bool]
+"""Says whether to add an unknown field, given the record's class and the field's name."""
+
+
 def _merged_row(write: RowWrite, tree: Any, additions: list[_Addition]) -> bytes:
     """The row with its unknown fields.  Raises TypeError unless these bytes read back as the value."""
     # `whole` is the row's JSON with its gaps filled, but still without unknown fields.
@@ -717,9 +726,8 @@ def _merged_row(write: RowWrite, tree: Any, additions: list[_Addition]) -> bytes
         _add_defaults(tree, parse(whole))
     plain = [addition.tree.copy() for addition in additions]  # Each `encode` starts again from these copies.
 
-    # Each addition's tree is an object or an array inside `tree`, so `_fill` changes `tree` too. `keeps` chooses the
-    # unknown fields to add, by the record's class and the field's name.
-    def encode(keeps: Callable[[tuple[type, Any]], bool]) -> bytes:
+    # Each addition's tree is an object or an array inside `tree`, so `_fill` changes `tree` too.
+    def encode(keeps: _FieldFilter) -> bytes:
         for addition, original in zip(additions, plain, strict=True):
             _fill(addition, original, keeps)
         return to_json(tree)
@@ -727,9 +735,18 @@ def _merged_row(write: RowWrite, tree: Any, additions: list[_Addition]) -> bytes
     raw = encode(lambda _: True)
     if write.codec.reads_back(write.value, raw):
         return raw
-    # Some added field changes what this release reads. Usually it is not unknown after all, as when a validator turns
-    # an old `name` into `first_name` and `last_name`, and would undo the method's change of those. So we begin without
-    # any unknown field, add them one at a time, and leave out those that change the value.
+    return _without_interfering_fields(write, additions, encode)
+
+
+def _without_interfering_fields(
+    write: RowWrite, additions: list[_Addition], encode: Callable[[_FieldFilter], bytes]
+) -> bytes:
+    """The row without those unknown fields that change what this release reads.
+
+    Usually such a field is not unknown after all, as when a validator turns an old `name` into `first_name` and
+    `last_name`, and would undo the method's change of those. To find it, we begin without any unknown field, and add
+    them one at a time.
+    """
     owners = {(type(addition.value), name): addition.part for addition in additions for name in addition.part.fields}
     kept: set[tuple[type, Any]] = set()
     if not write.codec.reads_back(write.value, encode(kept.__contains__)):
@@ -756,7 +773,7 @@ def _add_defaults(tree: Any, whole: Any) -> None:
             _add_defaults(own, item)
 
 
-def _fill(addition: _Addition, original: Any, keeps: Callable[[tuple[type, Any]], bool]) -> None:
+def _fill(addition: _Addition, original: Any, keeps: _FieldFilter) -> None:
     """Reset a record's tree in place, and add the unknown fields that `keeps` accepts by their class and name."""
     part, value, tree = addition.part, addition.value, addition.tree
     fields = {name: item for name, item in part.fields.items() if keeps((type(value), name))}

@@ -3,15 +3,13 @@
 Each query could have a long poll of its own on the store, but a thousand queries over one room should need only one. So
 queries share their polls, and most of this file decides how wide each poll is.
 
-- A *reader* (`_WaitingQuery`) is one run of a query, for whose transaction the backend has called `until_changed`.
-- A *target* (`_WatchedKeys`) is a key or a prefix. A reader has a target for each thing that it has read.
-- A *poll* (`_Poll`) keeps asking for the changes of one target, and wakes the readers of all targets within that one.
-- A *scope* is an instance, or the part of it that the client may read. A *feed* (`_ScopeFeed`) has a scope's polls.
-- A change is *unread* if it concerns no reader of its poll.
+Suppose that one query has read the row "seats/A7", and another has scanned the prefix "seats/B". Each is then a
+*reader* that waits for a change, and that key and that prefix are their *targets*. One poll for "seats/" serves both.
+It also brings the changes of "seats/C1", which we call *unread*, because they concern none of its readers.
 
-These are the rules:
+The polls of one instance are in a `_ScopeFeed`, and follow these rules:
 
-1. At first, one poll serves a whole scope. It asks for the longest prefix that all targets share.
+1. At first, the feed has one poll. It asks for the longest prefix that all targets share.
 2. A poll that has brought many unread changes is split, and each target gets a poll of its own. But if one field of the
    class would then have more than `FIELD_POLLS_MAX` polls, they are merged into one.
 3. A poll that still brings only unread changes pauses between its requests, so that the changes come in batches.
@@ -59,7 +57,7 @@ LINGER_S: Final = 5.0
 
 
 class _WatchedKeys(NamedTuple):
-    """A key, or all keys with a prefix."""
+    """The target of a reader or of a poll: a key, or all keys with a prefix."""
 
     key: str
     is_prefix: bool
@@ -69,10 +67,10 @@ class _WatchedKeys(NamedTuple):
 
 
 class _WaitingQuery:
-    """One run of a query, which waits for a change. `read` is its transaction, which has read at `revision`."""
+    """A reader: one run of a query, which waits for a change to what its transaction has read at `revision`."""
 
-    def __init__(self, read: Transaction, revision: int) -> None:
-        self.read, self.revision = read, revision
+    def __init__(self, transaction: Transaction, revision: int) -> None:
+        self.transaction, self.revision = transaction, revision
         self.woken: asyncio.Future[BaseException | None] = asyncio.get_running_loop().create_future()
         """Its result is None if the query should run again, and otherwise the error that has ended one of its polls."""
         self.polls: dict[_WatchedKeys, _Poll] = {}
@@ -91,11 +89,11 @@ class _Subscription(NamedTuple):
     reader: _WaitingQuery
 
 
-async def until_changed(client: Client, read: Transaction, revision: int) -> None:
+async def until_changed(client: Client, transaction: Transaction, revision: int) -> None:
     """Return once something that a run has read may have changed after its revision."""
-    reader, feeds = _WaitingQuery(read, revision), dict[str, _ScopeFeed]()
+    reader, feeds = _WaitingQuery(transaction, revision), dict[str, _ScopeFeed]()
     try:
-        for target in _targets(read):
+        for target in _targets(transaction):
             if scope := _scope(client, target.key):
                 if scope not in feeds:
                     feeds[scope] = _feed_for(client, scope, revision)
@@ -113,14 +111,14 @@ def _feed_for(client: Client, scope: str, revision: int) -> _ScopeFeed:
     return _ScopeFeed(client, scope) if shared.is_far_ahead_of(revision) else shared
 
 
-def _targets(read: Transaction) -> set[_WatchedKeys]:
+def _targets(transaction: Transaction) -> set[_WatchedKeys]:
     """What a run has read, as keys and prefixes. A lookup in an index counts as a read of its whole table."""
-    # `read_spans` and `counted` are the ranges that the run has scanned and counted. A poll cannot ask for a range, so
-    # each is widened to the prefix that its keys share. `read.read` has the single keys.
-    spans = {(key_bytes(start), key_bytes(end)) for start, end in read.read_spans + read.counted if start < end}
-    tables = {_WatchedKeys(reads.index.table, True) for reads in read.indexes.values()}
-    prefixes = tables | {_WatchedKeys(key_text(_whole_characters(shared_prefix(span))), True) for span in spans}
-    return prefixes | {_WatchedKeys(key, False) for key in read.read}
+    # A poll cannot ask for a range, so each one that was scanned or counted is widened to the prefix of its keys.
+    ranges = transaction.read_spans + transaction.counted
+    spans = {(key_bytes(start), key_bytes(end)) for start, end in ranges if start < end}
+    tables = {_WatchedKeys(reads.index.table, is_prefix=True) for reads in transaction.indexes.values()}
+    prefixes = {_WatchedKeys(key_text(_whole_characters(shared_prefix(span))), is_prefix=True) for span in spans}
+    return tables | prefixes | {_WatchedKeys(key, False) for key in transaction.read}
 
 
 def _whole_characters(prefix: bytes) -> bytes:
@@ -153,7 +151,10 @@ def _field(target: _WatchedKeys) -> list[str]:
 
 
 class _ScopeFeed:
-    """The polls of one scope. The client keeps its shared feed in `feeds_of(client)`, until the last poll has ended."""
+    """The polls of one *scope*, which is an instance, or the part of it that the client may read.
+
+    The client keeps its shared feed for the scope in `feeds_of(client)`, until the last poll has ended.
+    """
 
     def __init__(self, client: Client, scope: str) -> None:
         self.client, self._scope = client, scope
@@ -200,14 +201,14 @@ class _ScopeFeed:
 
     def split(self, poll: _Poll) -> None:
         """Replace a poll by narrower ones, if there are any."""
-        # A split gains nothing if some reader needs the poll's whole target. Nor does it if the poll is already a
-        # field's merged one and still has too many targets, because their polls would only be merged again.
-        is_narrowest = poll.target in poll.readers or (self._is_split and len(poll.readers) > FIELD_POLLS_MAX)
-        if not is_narrowest:
-            self._is_split = True
-            # The earliest revision comes first, so that no new poll has to go back for a later subscription.
-            for subscription in sorted(self._end(poll), key=lambda subscription: subscription.revision):
-                self.add(subscription)
+        if poll.target in poll.readers:
+            return  # Some reader needs all that the poll asks for.
+        if self._is_split and len(poll.readers) > FIELD_POLLS_MAX:
+            return  # This is a field's merged poll, and the polls of so many targets would only be merged again.
+        self._is_split = True
+        # The earliest revision comes first, so that no new poll has to go back for a later subscription.
+        for subscription in sorted(self._end(poll), key=lambda subscription: subscription.revision):
+            self.add(subscription)
 
     def close(self, poll: _Poll, error: BaseException | None = None) -> None:
         """End a poll. Its readers run again, or raise the error."""
@@ -306,9 +307,11 @@ class _Poll:
             return self._recent.get(subscription.target.key, 0) > subscription.revision
         # The target is a prefix, so we ask the reader's transaction about each key that has changed since.
         later = takewhile(lambda key: self._recent[key] > subscription.revision, reversed(self._recent))
-        read, values = subscription.reader.read, self._values
+        transaction, values = subscription.reader.transaction, self._values
         # Without the value, we use the coarser `has_read`, which after a lookup holds for each row of that table.
-        return any(read.is_changed_by(key, values[key]) if key in values else read.has_read(key) for key in later)
+        return any(
+            transaction.is_changed_by(key, values[key]) if key in values else transaction.has_read(key) for key in later
+        )
 
     def remove(self, target: _WatchedKeys, reader: _WaitingQuery) -> None:
         """Let a reader go."""
@@ -377,7 +380,7 @@ class _Poll:
         yield from self.readers.get(_WatchedKeys(key, False), ())
         for length in self._prefix_lengths:
             readers = self.readers.get(_WatchedKeys(key[:length], True), ())
-            yield from (reader for reader in readers if reader.read.is_changed_by(key, value))
+            yield from (reader for reader in readers if reader.transaction.is_changed_by(key, value))
 
     def _ended(self, task: asyncio.Task[None]) -> None:
         """After the poll's task has ended, restart it or close the poll.

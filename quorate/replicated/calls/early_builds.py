@@ -10,19 +10,13 @@ things:
 
 - It counts the rows of the tables with indexes, and defines the indexes that a large table lacks. A small table gets no
   definition, because no lookup would have to wait there.
-- It makes the servers enforce the unique indexes (storage/kv/tables/unique.py). They do that for an index that has a
-  *unique flag*, which is a key beside its definition. A *rule* is a key of the whole class, which makes the servers
-  give the unique index to all other instances too.
+- It makes the servers enforce the unique indexes (`_enforce_unique`).
 
 A process with thousands of instances would make too many requests. So most checks wait for a *round*, which checks many
-instances together, once a second. Only an *urgent* check begins at once. When the schema check finds that a release
-brings a new index, it has `begin_everywhere` check all large instances of the class, even those that nobody calls.
+instances together, once a second. Only an urgent check begins at once.
 
 All of this runs on the client's loop, once the class has passed its schema check. If it fails, a lookup still defines
 the index that it needs.
-
-An `IndexLayout` is an index as the class declares it, and a `StoredIndex` is that index in one instance. The `layout`
-of a `StoredIndex` is never None here, so the tests for that only satisfy the type checker.
 """
 
 from __future__ import annotations
@@ -122,7 +116,10 @@ class EarlyBuilds:
             self.note_use(caller, instance, keys)
 
     def begin_everywhere(self, client: Client, prefix: str) -> None:
-        """Check all large instances of the class, once. Call this on the client's loop."""
+        """Check all large instances of the class once, even those that nobody calls.
+
+        The schema check calls this on the client's loop, when it finds that a release brings a new index.
+        """
         builder, of_class = self._builder(client), class_prefix(prefix)
         if not builder.has_listed and may_write(client, of_class):
             builder.has_listed = True
@@ -135,7 +132,10 @@ class EarlyBuilds:
 class _Builder:
     """The checks of one client.
 
-    It must not refer to that client, which is its key in a weak dictionary and would then never be freed.
+    An `IndexLayout` is an index as the class declares it, and a `StoredIndex` is that index in one instance. The
+    `layout` of a `StoredIndex` is never None in this file, so the tests for that only satisfy the type checker.
+
+    This object must not refer to its client, which is its key in a weak dictionary and would then never be freed.
     """
 
     def __init__(self, tables: dict[str, list[IndexLayout]]) -> None:
@@ -153,7 +153,7 @@ class _Builder:
         self._has_written = False
         """Whether this client has written to the class."""
         self._has_seen_rules = False
-        """Whether a check has found or added the rules for the class's unique indexes."""
+        """Whether a check has found or added the class's *rules*, which give all instances its unique indexes."""
         self._has_unique = any(layout.is_unique for layouts in tables.values() for layout in layouts)
 
     @property
@@ -175,15 +175,9 @@ class _Builder:
         needs_rules = is_first_write and self._has_unique and self._owes_rules
         if state.writes_left > 0 and not needs_rules:
             return state
-        # A check is urgent in three cases: the call has written to a table that was small and may now be large, this is
-        # one of the first instances of the process, or the class's first write may need the rules for its unique
-        # indexes.
-        is_growing = any(key.startswith(state.small_tables) for key in written) if state.small_tables else False
-        is_unchecked = state.small_tables is None
-        is_early = is_unchecked and self._state_of.cache_info().currsize <= _FIRST_INSTANCES
         if not may_write(client, prefix):  # The client's key file would not let a check define anything.
             state.writes_left = AT_ONCE_ROWS
-        elif is_growing or is_early or needs_rules:
+        elif needs_rules or self._is_urgent(state, written):
             state.writes_left = AT_ONCE_ROWS
             # A short script would otherwise close its client before the check has ended.
             finish_before_close(client, submit(client, partial(self._check, client, [prefix])))
@@ -197,6 +191,16 @@ class _Builder:
                 self._round_at = max(now, self._round_at + _ROUND_S)
                 submit(client, partial(self._round, client, self._round_at - now))
         return state
+
+    def _is_urgent(self, state: IndexCheckState, written: Collection[str]) -> bool:
+        """Whether a due check must not wait for a round.
+
+        That is so for the first check of the process's first instances, and after a write to a table that was small and
+        may now be large.
+        """
+        if state.small_tables is None:
+            return self._state_of.cache_info().currsize <= _FIRST_INSTANCES
+        return bool(state.small_tables) and any(key.startswith(state.small_tables) for key in written)
 
     async def _round(self, client: Client, delay_s: float) -> None:
         await asyncio.sleep(delay_s)
@@ -229,40 +233,42 @@ class _Builder:
 
     async def _check(self, client: Client, prefixes: list[str]) -> None:
         """Check these instances with one fetch, and add what they lack."""
-        # The fetch counts the rows of each table, and reads the rules, definitions and flags of the unique indexes.
         tables = [(prefix, name) for prefix in prefixes for name in self._tables]
         spans = [(prefix + name, prefix_end(prefix + name)) for prefix, name in tables]
         with _retried_later(prefixes[0], *map(self._state_of, prefixes)):
+            # Count the rows of each table, and read the keys that make its unique indexes work.
             indexes = (stored_index(layout, prefix + name) for prefix, name in tables for layout in self._tables[name])
             unique = [index for index in indexes if index.unique_flag]
-            rules: dict[str, StoredIndex] = {}
             # A key file for one instance can neither read the rules nor bind the other instances.
-            if may_write(client, class_prefix(prefixes[0])):
-                rules = {rule_key(index.key): index for index in unique}
+            may_add_rules = may_write(client, class_prefix(prefixes[0]))
+            rules = {rule_key(index.key): index for index in unique} if may_add_rules else {}
             keys = [*rules, *(key for index in unique for key in (index.key, index.unique_flag))]
-            answer = await _fetch(client, Fetch(keys, [], spans))
-            # `stored` has those of the keys that exist, and `unruled` the unique indexes that have no rule.
+            answer = await _fetch(client, Fetch(keys=keys, pages=[], counts=spans))
+
             stored = {key for key, (value, _) in zip(keys, answer.rows, strict=True) if value is not None}
-            unruled = [index for key, index in rules.items() if key not in stored]
-            await self._enforce_unique(client, unique, unruled, stored, answer)
+            await self._enforce_unique(client, unique, rules, stored, answer.revision)
+
             # The dict serves as a set that keeps its order.
             large = {table: None for table, count in zip(tables, answer.counts, strict=True) if count > AT_ONCE_ROWS}
             self._note_small_tables(prefixes, large)
             await asyncio.gather(*(self._build(client, prefix, name) for prefix, name in large))
 
     async def _enforce_unique(
-        self, client: Client, unique: list[StoredIndex], unruled: list[StoredIndex], stored: set[str], answer: Fetched
+        self, client: Client, unique: list[StoredIndex], rules: dict[str, StoredIndex], stored: set[str], revision: int
     ) -> None:
-        """Add the flags and the rules that these unique indexes lack.
+        """Add the flags and the rules that these unique indexes lack (storage/kv/tables/unique.py).
 
-        unruled: The indexes whose rules are missing.
-        stored: The keys that exist, among the definitions and flags that `answer` has read.
+        The servers keep an index unique if it has a *unique flag*, which is a key beside its definition. A *rule* is a
+        key of the whole class, which makes them give that unique index to all other instances too.
+
+        rules: The keys of the rules that the class should have, each with an index that it stands for.
+        stored: Those keys of the rules, definitions and flags that exist at `revision`.
         """
         defined = [index for index in unique if index.key in stored]
-        await _add_unique_flags(client, [index for index in defined if index.unique_flag not in stored], answer)
+        await _add_unique_flags(client, [index for index in defined if index.unique_flag not in stored], revision)
         # An index that is defined is in use, so it gets its rule even if this client only queries.
         if defined or self._owes_rules:
-            await add_rules(client, unruled)
+            await add_rules(client, [index for key, index in rules.items() if key not in stored])
             self._has_seen_rules = True
 
     def _note_small_tables(self, prefixes: list[str], large: Collection[tuple[str, str]]) -> None:
@@ -323,14 +329,14 @@ async def add_rules(client: Client, indexes: Iterable[StoredIndex]) -> None:
                 await plain_store(client).put(key, index.definition.value)
 
 
-async def _add_unique_flags(client: Client, unflagged: list[StoredIndex], answer: Fetched) -> None:
+async def _add_unique_flags(client: Client, unflagged: list[StoredIndex], revision: int) -> None:
     """Add the unique flags of indexes that another program has defined as ordinary ones.
 
-    answer: The fetch that has found their definitions.
+    revision: The revision at which their definitions were found.
     """
     if unflagged:
         definitions = [index.key for index in unflagged]  # The commit loses if one of them has gone meanwhile.
-        commit = Commit(answer.revision, definitions, writes={index.unique_flag: b"" for index in unflagged})
+        commit = Commit(revision, present=definitions, writes={index.unique_flag: b"" for index in unflagged})
         with suppress(StoreFull):
             decoded(await Client.propose(client, ForStore(encode(commit))), Changed | CommitConflict)
 
@@ -369,14 +375,14 @@ async def _define(client: Client, index: StoredIndex) -> None:
     Keep the form of this commit: it has a count, and requires only its first written key to be absent. The leader tells
     from that form that no call needs the index yet, and may then refuse it to save room (storage/index_growth.py).
     """
-    # Fetch a page of one row, in rising order.
-    answer = await _fetch(client, Fetch([], [(index.table, prefix_end(index.table), False, 1)], []))
-    rows, _ = answer.pages[0]
+    start, end, is_reversed, limit = index.table, prefix_end(index.table), False, 1
+    answer = await _fetch(client, Fetch(keys=[], pages=[(start, end, is_reversed, limit)], counts=[]))
+    rows, _has_more = answer.pages[0]
     if not rows:
         return
-    first, _ = rows[0]
+    first_key, _value = rows[0]
     commit = Commit(answer.revision, absent=[index.key], writes={**index.writes})
-    commit.counts.append((first, first + "\0", 1))  # The range of just that key must still have one row.
+    commit.counts.append((first_key, first_key + "\0", 1))  # The range of just that key must still have one row.
     with suppress(StoreFull):  # The table's other indexes may still fit.
         decoded(await Client.propose(client, ForStore(encode(commit))), Changed | CommitConflict)
 

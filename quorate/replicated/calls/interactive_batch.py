@@ -9,23 +9,8 @@ read at the newest revision. Suppose that a block has read 5 pens at revision 7,
 revision 9. If there are still 5 pens, the run might as well have begun at 9, so it goes on. Otherwise it raises
 Conflict.
 
-A client that loses a commit can have the store *reserve* the contested rows for its next try. But a block cannot tell
-whether its caller will retry, and reservations that nobody uses would stall a busy row. So:
-
-1. The first block that loses leaves no reservation.
-2. If the caller's next block at the same place loses over the same rows, the caller is evidently retrying. That block
-   reserves the rows, and waits until its reservation begins before it raises Conflict.
-3. The block after that takes the reservation over.
-
-The base class (batch.py) has the single steps:
-
-- `begin_only_run` makes the working set call `_fetch_for_run` at each miss.
-- `fetch_or_wait` fetches what was missed. If an index or a deletion is in the way, it waits instead, and the working
-  set then forgets what the run has read. That is why we take the `read_set` first.
-- `refetch` reads given requests at the newest revision.
-- `try_commit` sends the commit. It ends the call if the commit wins, and otherwise waits as long as the store says.
-
-A call's *guards* are the locks or the claim that it must still hold when it commits (fence.py).
+The work is done in `_fetch_for_run` and `_commit_or_lose`, and all their requests go through `wait`. The single steps
+that they use, such as `fetch_or_wait` and `try_commit`, are in the base class (batch.py).
 """
 
 from __future__ import annotations
@@ -89,6 +74,14 @@ def _take_last_loss(place: object) -> _Loss | None:
 class _BlockContention(Contention):
     """The reservation of a block, which may outlast that block.
 
+    A client that loses a commit can have the store *reserve* the contested rows for its next try. But a block cannot
+    tell whether its caller will retry, and reservations that nobody uses would stall a busy row. So:
+
+    1. The first block that loses leaves no reservation.
+    2. If the caller's next block at the same place loses over the same rows, the caller is evidently retrying. That
+       block reserves the rows, and waits until its reservation begins before it raises Conflict.
+    3. The block after that takes the reservation over.
+
     The batch releases the reservation at its end if `has_reservation` is set. So the methods here decide what happens
     to it by changing that flag.
     """
@@ -130,7 +123,7 @@ class InteractiveBatch(Batch):
     contention: _BlockContention
 
     def __init__(self, link: BatchLink, scope: str, call: MethodCall, place: object) -> None:
-        self._earlier = earlier = _take_last_loss(place)
+        self._earlier_loss = earlier = _take_last_loss(place)
         cache = InstanceCache(scope)
         if earlier:
             cache.contender = earlier.contender  # The store must see the same owner of the reservation.
@@ -225,7 +218,7 @@ class InteractiveBatch(Batch):
 
         If not, the batch has waited for an index or a deletion, or has lost its revision. The run then has to catch up.
         """
-        read_set = self.read_set()
+        read_set = self.read_set()  # The working set forgets this unless the fetch is answered.
         result = await self.fetch_or_wait()
         if result is FetchResult.ANSWERED:
             return True
@@ -246,8 +239,9 @@ class InteractiveBatch(Batch):
         guard_keys = self._guard_keys()
         compared = [request for request in read_set.requests if _first_key(request) not in guard_keys]
         seen = {request: working_set.peek(request) for request in compared}
-        if not await self.refetch(seen):
-            return  # The call has timed out, and has that error as its ending.
+        is_in_time = await self.refetch(seen)  # This reads the same requests at the newest revision.
+        if not is_in_time:
+            return  # The call has the timeout's error as its ending.
         self._changed = [request for request, answer in seen.items() if working_set.peek(request) != answer]
         if self._changed:
             self._check_guards()  # If the block has lost its lock to the rival, LeaseLost is the better error.
@@ -267,7 +261,7 @@ class InteractiveBatch(Batch):
         return {held.key for held in guard.with_outer()} if guard else set()
 
     def _check_guards(self) -> None:
-        """Raise LeaseLost if the call has lost a lock or its claim, and otherwise have the commit check them.
+        """Raise LeaseLost if the call has lost a *guard*, which is a lock or its claim. The commit checks them again.
 
         The guards are read last, and anew for each commit, because a lock may be released while a block runs. So the
         run first forgets any earlier read of their keys, or else the commit would lose over such a released lock.
@@ -280,16 +274,18 @@ class InteractiveBatch(Batch):
         """Commit. If the block loses, leave a note for its retry."""
         took_s = monotonic() - self._began
         earlier_losses = 0
-        # This block is a retry only if it has read something over which the earlier one has lost.
-        if self._earlier and not self.working_set.used.isdisjoint(self._earlier.changed):
-            earlier_losses = self._earlier.losses
+        # This block is a retry only if it has read something over which the earlier one has lost. Only a retry asks
+        # for a reservation with its first commit.
+        if self._earlier_loss and not self.working_set.used.isdisjoint(self._earlier_loss.changed):
+            earlier_losses = self._earlier_loss.losses
         self.contention.reserve_for(_HOLD_MS if earlier_losses else 0)
         # This moves the run's writes into the batch's pending writes, from which the commit is made.
         self._call.transaction.keep()
         try:
             await self._commit_until_ended(took_s)
         except Conflict:
-            _last_loss.set(_Loss(self._place, self._contender, self._changed, earlier_losses + 1, monotonic()))
+            loss = _Loss(self._place, self._contender, self._changed, losses=earlier_losses + 1, at=monotonic())
+            _last_loss.set(loss)
             if earlier_losses:
                 self.contention.leave_to_retry()
             raise
@@ -308,6 +304,7 @@ class InteractiveBatch(Batch):
                 return
             losses_before = call.losses
             self.contention.poll_for(self.working_set.used)
+            # This ends the call if the commit wins, and otherwise waits for as long as the store says.
             await self.try_commit(self.calls, took_s)
             if call.is_over:
                 return

@@ -38,7 +38,6 @@ from quorate.replicated.schema.default_values import COMPUTED
 from quorate.replicated.schema.diff import Harm, Place, SchemaFinding, compare, declares, paired_places
 from quorate.replicated.schema.registry import Registry, SchemaVersion, parts_of
 from quorate.replicated.schema.row_predicates import RowPredicate, ShapePredicates, any_row
-from quorate.replicated.schema.validators import has_changed
 from storage.kv.messages.index_entries import IndexDefinition, IndexPart, definition_in, has_none, tree_of
 from storage.kv.messages.layout import INDEXES, UNIQUE_FLAG, KeyPath
 
@@ -185,8 +184,9 @@ def _of_validators(old: SchemaVersion, today: SchemaVersion) -> Iterator[_Risk]:
     if not (old.reads and today.reads and old.by == today.by):
         return
     for field, code in today.validators.items():
-        if code and field in old.shape.fields and has_changed(old.validators.get(field, ""), code):
-            yield _risk(field, "its validators have changed, and this command cannot run them on the old rows", any_row)
+        if code and field in old.shape.fields and old.validators.get(field) != code:
+            why = "its validators have changed, or Python has, and this command cannot run them on the old rows"
+            yield _risk(field, why, any_row)
 
 
 def _of_moved_values(old: SchemaVersion, since: list[SchemaVersion], today: SchemaVersion) -> Iterator[_Risk]:

@@ -15,8 +15,6 @@ When a listener has handed out all that it has taken, `_advance` does the first 
 can run them without an event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from concurrent.futures import Future

@@ -11,8 +11,6 @@ Each run of a method has its own transaction, but the runs of a *batch* share on
 that the earlier runs of its batch have added.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections import deque
 from collections.abc import Iterator
@@ -395,7 +393,7 @@ class QueueReference(Queue[Any]):
 
     __slots__ = ("backend",)
 
-    def __init__(self, backend: Backend, prefix: str, codec: ValueCodec) -> None:
+    def __init__(self, backend: "Backend", prefix: str, codec: ValueCodec) -> None:  # noqa: UP037 - not imported
         self.backend, self._key, self._codec = backend, prefix, codec
 
     @property

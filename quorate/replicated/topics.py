@@ -11,8 +11,6 @@ A published message becomes a row that expires. The store gives the message its 
 (storage/kv/messages/topic_keys.py), so `publish` reads nothing, and publishers cannot conflict.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from quorate.replicated.encoding.values import ValueCodec
@@ -88,7 +86,7 @@ class TopicReference(Topic[Any]):
 
     __slots__ = ("backend", "codec", "prefix")
 
-    def __init__(self, backend: Backend, prefix: str, codec: ValueCodec) -> None:
+    def __init__(self, backend: "Backend", prefix: str, codec: ValueCodec) -> None:  # noqa: UP037 - not imported
         self.backend = backend
         self.prefix = self._key = prefix
         self.codec = self._codec = codec

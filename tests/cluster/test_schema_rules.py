@@ -27,6 +27,7 @@ from uuid import UUID, uuid4
 from quorate import Topic
 """
 TABLE = "Table[int, Row]"
+IMPORTING = ["", "lazy "] if sys.version_info >= (3, 15) else [""]
 
 
 class Release:
@@ -209,6 +210,28 @@ def test_a_change_of_a_validators_helper_or_constant_counts(site):
 
     deploy(9).do("app.rows[1] = Row('Ann')")
     assert [bool(release.refusal) for release in (deploy(2), deploy(9, "len(name) > LONGEST"), deploy(3))] == [1, 1, 0]
+
+
+@pytest.mark.parametrize("lazy", IMPORTING)
+def test_a_validators_helper_counts_before_its_module_is_used(site, lazy):
+    module = "helpers_" + uuid4().hex
+
+    def deploy(longest):
+        (site.folder / f"{module}.py").write_text(f"def fits(name): return len(name) <= {longest}")
+        sys.modules.pop(module, None)
+        return site.deploy("def __post_init__(self): assert fits(self.name)", head=f"{lazy}from {module} import fits")
+
+    deploy(100).do("app.rows[1] = Row('Ann')")
+    assert [bool(deploy(longest).refusal) for longest in (2, 30)] == [True, False]
+
+
+def test_a_validator_that_is_edited_together_with_python_counts(site, monkeypatch):
+    def deploy(longest):
+        return site.deploy(f"def __post_init__(self): assert len(self.name) <= {longest}")
+
+    deploy(9).do("app.rows[1] = Row('Ann')")
+    monkeypatch.setattr(sys.implementation, "cache_tag", "cpython-399")
+    assert [bool(deploy(longest).refusal) for longest in (2, 9)] == [True, False]
 
 
 def test_a_validator_may_fill_a_new_field_and_its_index_follows_once_the_rows_are_saved(site):
@@ -484,13 +507,14 @@ def test_the_order_of_a_list_counts_if_the_source_spells_it_out(site):
     assert not refusal("sorted({'de', 'en'})")  # It stands for `list(...)`, whose order this test cannot choose.
 
 
-def test_a_constant_counts_however_many_imports_away_it_is(site, monkeypatch):
+@pytest.mark.parametrize("lazy", IMPORTING)
+def test_a_constant_counts_however_many_imports_away_it_is(site, lazy):
     def deploy(role):
         (site.folder / "far_constants.py").write_text(f"ROLE = {role!r}")
-        (site.folder / "near_settings.py").write_text("from far_constants import (\n    ROLE,\n)")
+        (site.folder / "near_settings.py").write_text(f"{lazy}from far_constants import (\n    ROLE,\n)")
         for name in "far_constants", "near_settings":
             sys.modules.pop(name, None)
-        return site.deploy(own="role: str = near_settings.ROLE", head="import near_settings")
+        return site.deploy(own="role: str = near_settings.ROLE", head=f"{lazy}import near_settings")
 
     assert not deploy("user").refusal
     assert "its default" in deploy("admin").refusal

@@ -41,12 +41,13 @@ from quorate.replicated.encoding.layout import rows_named
 from quorate.replicated.encoding.values import SCALARS
 from quorate.replicated.transactions.method_profile import SharingHistory
 from transport.util.interrupts import is_from_signal
+from transport.util.newer_python import LAZY_IMPORT, SENTINEL, resolved
 
 Shared: TypeAlias = tuple[str, Any]
 """The words that name an object in a message, and that object, which all runs use."""
 
 _CODE: Final = (FunctionType, type)
-_CONSTANTS: Final = (date, time, timedelta, tzinfo, Decimal, UUID, range, type, ModuleType)
+_CONSTANTS: Final = (date, time, timedelta, tzinfo, Decimal, UUID, range, type, ModuleType, SENTINEL)
 _HARMLESS: Final = frozenset({"quorate", "enum", "logging", "random", "unittest"})
 """The packages whose objects a call may use freely, such as clients, loggers and a test's mocks."""
 _STANDARD_LIBRARY: Final = (sysconfig.get_path("stdlib"), "<frozen")
@@ -396,9 +397,12 @@ def _variables_of(function: FunctionType, names: _CodeNames) -> dict[str, Any]:
         except ValueError:  # The variable has no value yet.
             continue
     for name, value in [*variables.items()]:
+        # A lazy import may stand for a list that the run changes, so we need the real object.
+        if type(value) is LAZY_IMPORT:
+            value = variables[name] = resolved(value)
         if type(value) is ModuleType:  # as in `flask.session`
             used = [attribute for owner, attribute in names.dotted if owner == name]
-            variables |= {f"{name}.{attribute}": vars(value).get(attribute) for attribute in used}
+            variables |= {f"{name}.{attribute}": resolved(vars(value).get(attribute)) for attribute in used}
         elif type(value) is ContextVar:
             variables[name] = value.get(None)
     return variables

@@ -126,13 +126,8 @@ def _last_release(own: SchemaVersion, old: Shape, notes: SavedRelease | None, re
         last.reads = DefaultsAndEnums(notes.members, notes.defaults, notes.unenforced)
     # The file has no fingerprints of validators, because those differ between versions of Python. So we cannot tell
     # whether a field's validators have changed, and make the check suspect those of every field.
-    last.validators = {field: _other_fingerprint(own, field) for field in old.fields}
+    last.validators = dict.fromkeys(old.fields, "unknown")
     return last
-
-
-def _other_fingerprint(own: SchemaVersion, field: str) -> str:
-    """A fingerprint that is sure to count as a change from the field's present validators. "" means no validators."""
-    return "" if field in own.validators else "unknown"
 
 
 def _confirmed(risk: SchemaRisk, samples: Mapping[str, SampleHistory] | None) -> Iterator[SchemaFinding]:

@@ -25,8 +25,10 @@ from types import ModuleType
 from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
+from transport.util.newer_python import unloaded_spec
+
 _DIGEST_CHARS: Final = 12
-_IMPORT: Final = re.compile(r"^(?:from ([\w.]+) )?import (\([^)]*\)|.*)", re.MULTILINE)
+_IMPORT: Final = re.compile(r"^(?:lazy )?(?:from ([\w.]+) )?import (\([^)]*\)|.*)", re.MULTILINE)
 """Finds the imports that are not indented, and captures what follows `from` and `import`. An import inside a function
 may have run in one process and not in another, so it would give the same release two digests."""
 
@@ -57,10 +59,11 @@ class SourceFiles:
         """The program's own modules by their names, as opposed to those of its libraries."""
         while waiting:
             name = waiting.pop()
-            module, package = sys.modules.get(name), name.partition(".")[0]
+            package = name.partition(".")[0]
             # An upgrade of Python or of Quorate is no release of the program.
             if name in digests or package == "quorate" or package in sys.stdlib_module_names:
                 continue
+            module = sys.modules[name] if name in sys.modules else _unloaded_module(name)
             if not isinstance(module, ModuleType):  # `_imports_in` also lists names such as those of functions.
                 continue
             file = _file_of(module)
@@ -98,6 +101,19 @@ class SourceFiles:
         return [*map(_content_of, self.own_modules.values())]
 
 
+def _unloaded_module(name: str) -> ModuleType | None:
+    """An empty module with the file of one that is imported lazily, or None if the name is no such module.
+
+    Its file has to be in the digest whether or not this process has used the module yet.
+    """
+    spec = unloaded_spec(name)
+    if spec is None:
+        return None
+    module = ModuleType(name)
+    module.__file__, module.__package__ = spec.origin, spec.parent
+    return module
+
+
 def _globals_of(module: ModuleType) -> dict[str, Any]:
     """Return a module's variables without asking it for an attribute, which would make a lazy module load itself."""
     names: dict[str, Any] = object.__getattribute__(module, "__dict__")
@@ -132,7 +148,7 @@ def _imports_in(source: str, module: ModuleType) -> list[str]:
     """Return all names that may be those of imported modules.
 
     `from shop import rows` gives "shop" and "shop.rows", because the text does not show whether `rows` is a module. The
-    caller ignores the names that are not in `sys.modules`.
+    caller ignores the names that are no modules.
     """
     found = []
     for origin, listed in _IMPORT.findall(source):

@@ -71,14 +71,12 @@ def imported_for_typing(module: str) -> dict[str, Any]:
     }
 
 
-def hints(one: Any, owner: Any) -> list[Any]:
+def hints(one: Any) -> list[Any]:
     """The evaluated annotations, without those of private fields."""
     try:
         found = typing.get_type_hints(one)
     except NameError:
-        classes = getattr(owner, "__mro__", ())
-        parameters = {each.__name__: each for cls in classes for each in cls.__type_params__}
-        found = typing.get_type_hints(one, localns=imported_for_typing(one.__module__) | parameters)
+        found = typing.get_type_hints(one, localns=imported_for_typing(one.__module__))
     return [hint for name, hint in found.items() if not name.startswith("_")]
 
 
@@ -97,7 +95,7 @@ def test_the_types_of_arguments_results_and_fields_can_be_imported(name: str) ->
         f"{where}: {kind.__name__}"
         for where, one in annotated(name)
         if where not in INTERNAL
-        for kind in classes_in(hints(one, PUBLIC[name]))
+        for kind in classes_in(hints(one))
         if is_ours(kind) and PUBLIC.get(kind.__name__) is not kind
     }
 

@@ -86,6 +86,17 @@ int poll(struct pollfd *files, nfds_t count, int ms) {
     return ready;
 }
 
+int ppoll(struct pollfd *files, nfds_t count, const struct timespec *timeout, const sigset_t *signals) {
+    REAL(ppoll);
+    if (!timeout || !nanoseconds(timeout)) return real(files, count, timeout, signals);
+    int64_t deadline = now(CLOCK_MONOTONIC) + nanoseconds(timeout);
+    struct timespec slice = timespec_of(SLICE_MS * MS);
+    int ready;
+    do ready = real(files, count, &slice, signals);
+    while (!ready && now(CLOCK_MONOTONIC) < deadline);
+    return ready;
+}
+
 int sem_clockwait(sem_t *semaphore, clockid_t clock, const struct timespec *deadline) {
     REAL(sem_clockwait);
     for (;;) {
@@ -93,6 +104,11 @@ int sem_clockwait(sem_t *semaphore, clockid_t clock, const struct timespec *dead
         if (!real(semaphore, CLOCK_MONOTONIC, &end)) return 0;
         if (errno != ETIMEDOUT || now(clock) >= nanoseconds(deadline)) return -1;
     }
+}
+
+/* A Python that was built for an old C library, such as conda-forge's, waits for its locks here. */
+int sem_timedwait(sem_t *semaphore, const struct timespec *deadline) {
+    return sem_clockwait(semaphore, CLOCK_REALTIME, deadline);
 }
 
 /* Python waits here for its global lock. A condition does not tell its clock, but the size of the deadline does. */

@@ -88,6 +88,7 @@ def pretend() -> None:
         os.environ["HYPOTHESIS_NO_PLUGINS"] = "1"  # Selenium brings trio, whose plugin needs a real epoll or kqueue.
     hide_proc()
     remove(LINUX_ONLY)
+    os.process_cpu_count = os.cpu_count  # As Python defines it where sched_getaffinity is missing.
     import_module("tempfile")._O_TMPFILE_WORKS = False
     be_macos()
 

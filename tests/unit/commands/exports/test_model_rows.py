@@ -76,7 +76,7 @@ def verdicts(model, values, has_pydantic=True, leeway=coercions_of):
 
 
 @pytest.mark.slow_after(3)
-@pytest.mark.filterwarnings("ignore:__int__ returned:DeprecationWarning")  # Pydantic reads True as a ByteSize.
+@pytest.mark.filterwarnings("ignore:.*__int__.*bool:DeprecationWarning")  # Pydantic reads True as an IPv6Network.
 @pytest.mark.parametrize("kind", [*EXACT, *OTHERS], ids=lambda one: str(one)[-30:].partition("0x")[0])
 def test_no_readable_value_is_refused_and_no_unreadable_one_passes_in_silence(kind):
     values = [*VALUES, *(value for one in TEXTS for value in (one, [one], {one: 1}, {"a": one}))]

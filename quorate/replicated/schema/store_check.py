@@ -1,28 +1,15 @@
-"""Looks in the store for what a new version of a class would harm. gate.py decides when.
+"""Checks that a new release of a class would not harm the stored data. gate.py runs this before the first calls.
 
 `StoreCheck.run` has these steps:
 
 1. It reads the *registry*, which is the stored list of the class's versions (registry.py). A release that has served
    before skips steps 2 and 3, because this is a restart or a rollback.
-2. It compares any other release with the last one (compatibility.py). Only if that shows a risk does it read the rows
-   of the affected fields, in all instances that the client may read.
+2. It compares any other release with the last one (compatibility.py). Each harm is a *finding*, which refuses the
+   release unless the class accepts it. If a finding depends on the data, the check reads the rows of the affected
+   fields, in all instances that the client may read.
 3. It has the servers enforce each new unique index, unless rows share a value there.
 4. It records the release in the registry, so that the next process is a restart. A program that the registry does not
    know yet is usually left out, and gate.py adds it after its first write.
-
-A *finding* is one harm of the change. A *risk* is a finding that counts only if the data confirms it: its `is_shown_by`
-tests a value of its `field`. A risk without a field always counts, and one without a test is confirmed by an instance
-that lacks the field.
-
-The servers learn of an index from three kinds of key. They build the index once its *definition* is stored beside its
-table. They keep it unique once it also has its *unique flag*, which is an empty key beside the definition. Both cover
-one table of one instance. A *rule* is a key of the whole class, which has the servers give the definition and the flag
-to all instances, also to those that have no rows yet. An `IndexLayout` is an index as the class declares it, and a
-`StoredIndex` is that index in one instance.
-
-All reads are a `Fetch(keys, pages, counts)`, in which a page is `(start, end, reverse, limit)`, and a count is a range
-of keys. The answer has a value and a revision for each key, the rows and whether more follow for each page, and a
-number for each count.
 """
 
 from __future__ import annotations
@@ -46,7 +33,16 @@ from quorate.replicated.schema.diff import SchemaFinding
 from quorate.replicated.schema.registry import Registry, SchemaVersion, parts_of
 from quorate.replicated.transactions.index_reads import StoredIndex, stored_index
 from quorate.replicated.transactions.transaction import prefix_end
-from storage.kv.messages.commit_protocol import ROWS_READ_MAX, DuplicateFetch, Fetch, Fetched, Row
+from storage.kv.messages.commit_protocol import (
+    ROWS_READ_MAX,
+    DuplicateFetch,
+    Fetch,
+    Fetched,
+    PageRequest,
+    Range,
+    Row,
+    Rows,
+)
 from storage.kv.messages.index_entries import definition_in
 from storage.kv.messages.layout import RULES, UNIQUE_FLAG, KeyPath, is_rule, key_path_of, shape_keys
 from storage.kv.messages.protocol import Answered, Delete, Put, encode, txn
@@ -77,9 +73,10 @@ class StoreCheck:
     def __init__(self, client: Client, declared: ClassSchema, prefix: str, *, is_stale: bool) -> None:
         self._client, self._declared, self._prefix, self._is_stale = client, declared, prefix, is_stale
         granted = granted_prefixes(client)
-        self._keys = [key for key in shape_keys(prefix) if key.startswith(granted)]
-        """The keys of the registries that the client may read. There are up to three, because a client whose key file
-        limits it to the class or to one instance keeps a list inside that prefix. The check writes to the first key."""
+        self._registry_keys = [key for key in shape_keys(prefix) if key.startswith(granted)]
+        """The keys that the client may read, each with one list of versions. Together those lists are the registry.
+        There are up to three, because a client whose key file limits it to the class or to one instance keeps a list
+        inside that prefix. The check writes to the first key."""
         of_class = class_prefix(prefix)
         self._scope = of_class if of_class.startswith(granted) else prefix
         """The prefix whose rows are checked: that of all instances, unless the client may read only its own."""
@@ -97,8 +94,8 @@ class StoreCheck:
         return any(value for value, _ in await self._read_registries())
 
     async def _read_registries(self) -> list[Row]:
-        """Return the value and the revision at each of `_keys`. The value is None if that list does not exist."""
-        answer = await self._fetch(Fetch(self._keys, [], []))
+        """Return the value and the revision at each of `_registry_keys`. The value is None if the key is absent."""
+        answer = await self._fetch(Fetch(keys=self._registry_keys, pages=[], counts=[]))
         self.revision = answer.revision
         return answer.rows
 
@@ -125,22 +122,7 @@ class StoreCheck:
             False if a running process repeats the check after a restore.
         """
         declared = self._declared
-        while True:
-            lists = await self._read_registries()
-            registry = _registry_in(lists)
-            has_served = declared.served_as(registry) is not None
-            has_read_rows = not has_served and await self._check_new_release(registry)
-            # A program that the list does not know yet is added only by its first write (gate.py), so that a script
-            # which only reads leaves no trace. But a check that had to read rows is recorded, so that it is not
-            # repeated.
-            is_expected = has_served or bool(registry.releases_of(declared.entry))
-            value, revision = lists[0]  # The value is None if no version has been added to this list yet.
-            if self._may_write and value and (has_read_rows or is_expected):
-                try:
-                    await self._store(value, revision, is_starting=is_starting)
-                except Conflict:
-                    continue  # Another process has started at the same moment.
-            break
+        registry = await self._check_and_record(is_starting=is_starting)
         # A record that replaces another keeps the stored fields that the class does not know, because they may be a
         # newer release's. This tells the codecs which of those fields were removed instead, and must not be kept.
         declared.note_removed_fields(registry)
@@ -150,38 +132,68 @@ class StoreCheck:
                 if not finding.is_among(declared.accepted):
                     _log.warning("%s.%s", declared.entry.by, finding)
 
+    async def _check_and_record(self, *, is_starting: bool) -> Registry:
+        """Go through the four steps, and return the registry as it was before the last one."""
+        declared = self._declared
+        while True:
+            lists = await self._read_registries()
+            registry = _registry_in(lists)
+            has_served = declared.served_as(registry) is not None
+            has_read_rows = False
+            if not has_served:
+                has_read_rows = await self._check_new_release(registry)
+            # A program that the list does not know yet is added only by its first write (gate.py), so that a script
+            # which only reads leaves no trace. But a check that had to read rows is recorded, so that it is not
+            # repeated.
+            is_known_program = has_served or bool(registry.releases_of(declared.entry))
+            own_list, revision = lists[0]  # The list is None if no version has been added to it yet.
+            if self._may_write and own_list and (has_read_rows or is_known_program):
+                try:
+                    await self._store(own_list, revision, is_starting=is_starting)
+                except Conflict:
+                    continue  # Another process has started at the same moment.
+            return registry
+
     async def _store(self, value: bytes, revision: int, *, is_starting: bool) -> None:
         """Record the release in the list `value`. Raises Conflict if that list has changed since `revision`."""
         updated = self._declared.added_to(value, is_starting=is_starting)
         if updated:
             with suppress(StoreFull, Refused):  # The class may serve all the same. The next start checks it again.
-                await plain_store(self._client).put(self._keys[0], updated, revision=revision)
+                await plain_store(self._client).put(self._registry_keys[0], updated, revision=revision)
 
     async def _check_new_release(self, registry: Registry) -> bool:
         """Raise HarmfulChange if a new release must not serve. Returns whether the check needed the stored rows."""
-        entries, accepted = registry.entries, self._declared.accepted
+        entries = registry.entries
         found = await self._new_unenforced(entries)
         risks, has_same_fields = [], False
         if entries:
             check = CompatibilityCheck(self._declared, registry)
-            risks, has_same_fields = check.risks(accepted), check.has_same_fields
+            risks, has_same_fields = check.risks(self._declared.accepted), check.has_same_fields
             found |= await self._confirmed(risks)
             found |= await self._still_unique(check.removed_from_rows())
-        # `found` maps each finding to a text that points to an example, such as "; see 'KEY'", or to "".
+        self._refuse_unaccepted(found)
+
+        self.brings_index |= bool(self._new_indexes(entries, is_unique=False))
+        # Making an index unique needs a quorum, so a stale check does it only if the registry has an entry. With
+        # `has_same_fields`, an earlier release had the same indexes, and there is nothing new to enforce.
+        may_enforce = may_write(self._client, self._scope) and (entries or not self._is_stale)
+        if not has_same_fields and self._unique_indexes() and may_enforce:
+            has_searched = await self._make_unique(entries)
+            return has_searched or bool(risks)
+        return bool(risks)
+
+    def _refuse_unaccepted(self, found: dict[SchemaFinding, str]) -> None:
+        """Raise HarmfulChange unless the class accepts all these findings.
+
+        found: maps each finding to a text that points to an example, such as "; see 'KEY'", or to "".
+        """
         lines = [
             f'\n- {finding}{where} (if you intend this, add accept=["{finding.id}"])'
             for finding, where in found.items()
-            if not finding.is_among(accepted)
+            if not finding.is_among(self._declared.accepted)
         ]
         if lines:
             raise self._refusal(f"it does not fit the stored data. Change its class statement:{''.join(lines)}")
-        self.brings_index |= bool(self._new_indexes(entries, is_unique=False))
-        # Setting flags needs a quorum, so a stale check does it only if the registry has an entry. With
-        # `has_same_fields`, an earlier release had the same indexes, and there is nothing new to enforce.
-        may_flag = may_write(self._client, self._scope) and (entries or not self._is_stale)
-        if not has_same_fields and self._unique_indexes() and may_flag:
-            return await self._make_unique(entries) or bool(risks)
-        return bool(risks)
 
     def _new_indexes(self, entries: list[SchemaVersion], *, is_unique: bool) -> list[tuple[str, IndexLayout]]:
         """Return the class's indexes that no entry has, each with its table's name.
@@ -220,16 +232,23 @@ class StoreCheck:
             return any(names <= entry.shape.records[record].fields.keys() for record in entry.shape.holders(path))
 
         found = [finding for finding in self._declared.unenforced if finding.id not in self._declared.accepted]
-        all_keys = Fetch([], [], [(self._scope, prefix_end(self._scope))])
-        # The class has no registry, but it does have keys.
-        if found and not entries and (await self._fetch(all_keys)).counts[0]:
-            return {}
+        if found and not entries:
+            (key_count,) = await self._count([(self._scope, prefix_end(self._scope))])
+            if key_count:  # The class has data but no registry, so we do not know which version has written it.
+                return {}
         return {finding: "" for finding in found if not any(has_had(entry, finding.path) for entry in entries)}
 
     # --- reading rows -------------------------------------------------------------------------------------------------
 
     async def _confirmed(self, risks: list[SchemaRisk]) -> dict[SchemaFinding, str]:
-        """The findings that the stored data bears out, each with an example."""
+        """Return the findings that the stored data bears out, each with an example.
+
+        A *risk* is a finding together with what confirms it. There are three kinds:
+
+        - A risk without a `field` counts whatever is stored.
+        - A risk with the test `is_shown_by` counts if some value of its field passes that test.
+        - Any other risk counts if some instance has not stored its field.
+        """
         found = {risk.finding: "" for risk in risks if not risk.field}
         shown = await self._shown_by_values([risk for risk in risks if risk.is_shown_by])
         shown += await self._shown_by_absence([risk for risk in risks if risk.field and not risk.is_shown_by])
@@ -275,7 +294,7 @@ class StoreCheck:
             for batch in _batches(instances, _PAGE_ROWS):
                 # Each range holds only the field's own key, so its count is 0 or 1.
                 spans = [(folder + risk.field, f"{folder}{risk.field}\0") for folder in batch]
-                counts = (await self._fetch(Fetch([], [], spans))).counts
+                counts = await self._count(spans)
                 if 0 in counts:
                     shown.append((risk, batch[counts.index(0)]))
                     break
@@ -289,14 +308,15 @@ class StoreCheck:
         """
         start, end = self._scope, prefix_end(self._scope)
         while True:
-            rows, has_more = (await self._fetch(Fetch([], [(start, end, False, _PAGE_ROWS)], []))).pages[0]
+            [(rows, has_more)] = await self._first_pages([(start, end)])
             path = None
             for key, value in rows:
                 if path := key_path_of(key):
                     yield key, path, value
             if not has_more:
                 return
-            start = rows[-1][0] + "\0"  # That is the first possible key after this page.
+            last_key, _ = rows[-1]
+            start = last_key + "\0"  # That is the first possible key after this page.
             if path and path.is_row and path.field not in fields:
                 start = prefix_end(path.table)  # The page ends in a table that nobody asks for, so we skip its rest.
             if monotonic() >= self._progress_at:
@@ -306,11 +326,20 @@ class StoreCheck:
         """Log how far the check is. It is a warning, so that a program without any logging setup shows it too."""
         self._progress_at = monotonic() + _PROGRESS_S
         spans = [(self._scope, reached), (self._scope, prefix_end(self._scope))]
-        done, total = (await self._fetch(Fetch([], [], spans))).counts
+        done, total = await self._count(spans)
         message = "the first calls of %s wait while this release is checked against the stored data: %d of %d keys"
         _log.warning(message, self._declared.entry.by, done, total)
 
     # --- unique indexes -----------------------------------------------------------------------------------------------
+
+    # The servers learn of an index from three kinds of key:
+    #
+    # - They build the index once its *definition* is stored beside its table.
+    # - They keep it unique once it also has its *flag*, which is an empty key beside the definition.
+    # - Those two cover one table of one instance. A *rule* is a key of the whole class, which has the servers give the
+    #   definition and the flag to all instances, also to those that have no rows yet.
+    #
+    # An `IndexLayout` is an index as the class declares it, and a `StoredIndex` is that index in one instance.
 
     async def _tables(self) -> list[KeyPath]:
         """The tables of all instances that have rows."""
@@ -333,8 +362,8 @@ class StoreCheck:
             folders |= {f"{self._scope}{RULES}{field}/": field for field in fields}
         found: dict[SchemaFinding, str] = {}
         for batch in _batches([*folders], _INDEXES_AT_ONCE):
-            pages = [(folder, prefix_end(folder), False, _PAGE_ROWS) for folder in batch]
-            for folder, (rows, _) in zip(batch, (await self._fetch(Fetch([], pages, []))).pages, strict=True):
+            pages = await self._first_pages([(folder, prefix_end(folder)) for folder in batch])
+            for folder, (rows, _) in zip(batch, pages, strict=True):
                 stored = dict(rows)
                 for key, value in rows:
                     definition = definition_in(value)
@@ -348,18 +377,12 @@ class StoreCheck:
     async def _make_unique(self, entries: list[SchemaVersion]) -> bool:
         """Have the servers enforce the class's unique indexes, or raise HarmfulChange if rows share a value.
 
-        Returns whether any index had to be searched. The old release goes on writing meanwhile, so the order matters:
-
-        1. We store the missing definitions, wait for the builds, and search for duplicates. No flag is set yet, because
-           it would refuse some writes of the old release, and would stay if this process were killed.
-        2. We set the flags. From then on, no new duplicate can arise.
-        3. We search again, for the duplicates that were written between the first two steps.
-        4. We add the rules, which cover the instances that have no rows yet.
+        Returns whether any index had to be searched for such rows.
         """
         unique, indexes = self._unique_indexes(), list[StoredIndex]()
         for path in await self._tables():
             indexes += [stored_index(layout, path.table) for table, layout in unique if table == path.field]
-        unflagged = {*await self._lacking(indexes, lambda index: index.unique_flag)}
+        unflagged = {*await self._unflagged(indexes)}
         # A new index is searched even if it has its flag, because another process of this release may have set that and
         # still be searching. Without any entries we cannot tell which indexes are new, and go by the flags alone.
         new = {layout for _, layout in self._new_indexes(entries, is_unique=True)} if entries else set()
@@ -374,28 +397,37 @@ class StoreCheck:
         # A stale check needs a quorum from here on. It cannot leave the search out, because the query that waits for it
         # may look something up in the index, which would set the flag without any search.
         self._is_stale = False
-        await self._write(
-            {index.key: index.definition.value for index in await self._lacking(indexes, lambda index: index.key)}
-        )
+        await self._search_and_flag(indexes)
+        await add_rules(self._client, [*indexes, *needing_rules])
+        return True
+
+    async def _search_and_flag(self, indexes: list[StoredIndex]) -> None:
+        """Have these indexes built and set their flags, or raise HarmfulChange if rows share a value.
+
+        The old release goes on writing meanwhile, so we search twice. The first search comes before the flags, because
+        a flag refuses some writes of the old release, and would stay if this process were killed. Once the flags are
+        set, no new duplicate can arise, and the second search finds those that were written in between.
+        """
+        undefined = await self._lacking(indexes, lambda index: index.key)
+        await self._write({index.key: index.definition.value for index in undefined})
         try:
             await self._refuse_duplicates(indexes)
-            await self._write(
-                {index.unique_flag: b"" for index in await self._lacking(indexes, lambda index: index.unique_flag)}
-            )
+            await self._write({index.unique_flag: b"" for index in await self._unflagged(indexes)})
             await self._refuse_duplicates(indexes)
         except HarmfulChange:
             # We take the flags back, so that the old release, which goes on serving, can write as before.
-            unflagged = {*await self._lacking(indexes, lambda index: index.unique_flag)}
+            unflagged = {*await self._unflagged(indexes)}
             await self._write({index.unique_flag: None for index in indexes if index not in unflagged})
             raise
-        await add_rules(self._client, [*indexes, *needing_rules])
-        return True
+
+    async def _unflagged(self, indexes: list[StoredIndex]) -> list[StoredIndex]:
+        return await self._lacking(indexes, lambda index: index.unique_flag)
 
     async def _lacking(self, indexes: list[StoredIndex], key_of: Callable[[StoredIndex], str]) -> list[StoredIndex]:
         """Return the indexes for which the store lacks `key_of(index)`, such as the key of the definition or flag."""
         found = []
         for batch in _batches(indexes, _INDEXES_AT_ONCE):
-            rows = (await self._fetch(Fetch([*map(key_of, batch)], [], []))).rows
+            rows = (await self._fetch(Fetch(keys=[*map(key_of, batch)], pages=[], counts=[]))).rows
             found += [index for index, (value, _) in zip(batch, rows, strict=True) if value is None]
         return found
 
@@ -432,12 +464,24 @@ class StoreCheck:
             while has_more:
                 # The answer has two rows that share a value, or else the last row that was compared. The next page
                 # begins with that row again, because its duplicate may be the row after it.
-                search = DuplicateFetch([], [(start, end, False, ROWS_READ_MAX)], [])
-                rows, has_more = (await self._fetch(search)).pages[0]
-                if len(rows) > 1:
-                    return f"\n- {index.layout.label}: {index.row_key(rows[0][0])!r} and {index.row_key(rows[1][0])!r}"
-                start = rows[0][0] if rows else end
+                search = DuplicateFetch(keys=[], pages=[_ascending(start, end, ROWS_READ_MAX)], counts=[])
+                [(rows, has_more)] = (await self._fetch(search)).pages
+                keys = [key for key, _ in rows]
+                if len(keys) > 1:
+                    return f"\n- {index.layout.label}: {index.row_key(keys[0])!r} and {index.row_key(keys[1])!r}"
+                start = keys[0] if keys else end
         return ""
+
+    # --- requests -----------------------------------------------------------------------------------------------------
+
+    async def _count(self, spans: list[Range]) -> list[int]:
+        """Return the number of keys in each range."""
+        return (await self._fetch(Fetch(keys=[], pages=[], counts=spans))).counts
+
+    async def _first_pages(self, spans: list[Range]) -> list[Rows]:
+        """Return for each range its first keys with their values, and whether more follow."""
+        pages = [_ascending(start, end, _PAGE_ROWS) for start, end in spans]
+        return (await self._fetch(Fetch(keys=[], pages=pages, counts=[]))).pages
 
     async def _fetch(self, query: Fetch) -> Fetched:
         """Read from the leader, or from one server's copy if the check is stale.
@@ -453,6 +497,11 @@ class StoreCheck:
         self.heard_at = monotonic()
         answer: Fetched = decoded(result, Fetched)
         return answer
+
+
+def _ascending(start: str, end: str, limit: int) -> PageRequest:
+    """Return the request for the first `limit` rows of a range, in rising order."""
+    return start, end, False, limit
 
 
 def _registry_in(lists: list[Row]) -> Registry:

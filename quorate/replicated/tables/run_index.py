@@ -9,23 +9,12 @@ that user, and `find("free")` must not. So a lookup merges two sources:
 Nothing reports a change in place, so each lookup of a command first looks for own rows that have moved. A query changes
 nothing, and so has no own rows.
 
-A *missed* row is one that the class reads with another value than the stored one, for example because of a new
-validator. Once a run has met such a row, it checks the value of each row before it yields it.
+Both sources are ordered by *sort keys*, so they can be merged. A sort key has an *entry*, which spells the indexed
+values, and then the row's key. A *span* is a range of sort keys. In an index on a list (`layout.has_list`), a row has
+an entry for each item.
 
-An index is sorted by *sort keys*, each of which has an *entry* that spells the indexed values, and then the row's key.
-A *span* is a range of sort keys. `stored` spells the sort keys of this table's index, and `run.reads_of(stored)` reads
-them from the store, where `run` is the transaction. `layout` turns values into entries, and has three flags:
-
-- `has_list`: a row has an entry for each item of a list.
-- `is_computed`: a property or a serializer stands between a value and its JSON. A stored entry may then not fit the
-  row's value, so the rows that `find` gets are checked too.
-- `needs_identity`: `==` cannot be trusted to show a change, as with two datetimes in the hour that repeats in autumn.
-
-Three fields describe the own rows. `values` has the indexed value of each, and `own` has the sort keys for those
-values. `_ranks` says when each became an own row. A loop needs that, because each row that it yields from the store
-becomes an own row, and so does each row that its body reads. Such a row must still come from the store, and only once.
-
-A bare `rows.reader()` in a loop raises if the method has returned, so that an iterator cannot outlive its run.
+Begin with `_begin_loop`, which opens the two sources, and `_with_sort_keys`, which merges them. `page` and `find_few`
+are shortcuts for queries, and the last section keeps the own rows in their places.
 """
 
 from __future__ import annotations
@@ -108,8 +97,9 @@ class _ChangeFinder:
         self._reassigned_seen = len(self._reassigned)
         try:
             # A whole column is compared at once, by built-in functions. Usually `!=` shows that nothing has changed.
-            # Otherwise, or if `!=` cannot be trusted, we pick the rows by identity. The getter of a list makes a new
-            # tuple each time, so that column is compared by its items.
+            # Otherwise we pick the rows by identity. We always do so if the layout `needs_identity`, because `!=`
+            # overlooks some changes, as between two datetimes in the hour that repeats in autumn. The getter of a list
+            # makes a new tuple each time, so that column is compared by its items.
             for position, (getter, column) in enumerate(self._columns):
                 now = [*map(getter, self._records.values())]
                 if self._layout.needs_identity or now != [*column.values()]:
@@ -161,17 +151,23 @@ class RunIndex:
 
     def __init__(self, rows: Rows, table: str, keys: KeyCodec, codec: ValueCodec, layout: IndexLayout) -> None:
         self.layout = layout
+        """The index as the class declares it, which turns values into entries."""
         self.stored = stored_index(self.layout, table)
+        """The servers' index of this table, which turns entries into sort keys. `reads_of(stored)` reads from it."""
         self.rows, self.keys, self.codec = rows, keys, codec
         self.own = IndexOverlay(self.stored)
-        """Where the own rows are, as of the latest lookup or assignment."""
+        """The sort keys of the own rows, as of the latest lookup or assignment."""
         self.values: dict[str, Any] = {}
-        """For each of the table's rows that the run holds, the value by which it is in `own`."""
+        """The indexed value of each own row, from which its sort keys in `own` were made."""
         self._listed: dict[str, tuple[Any, dict[str, Any]]] = {}
         """A cache of `entries_of` for a command's rows with lists, because a loop asks for them again at each item."""
         self._ranks: dict[str, int] = {}
-        """For each own row, the number of own rows at the last lookup before it came. A loop that begins with n own
-        rows thus knows them by their ranks below n."""
+        """When each row became an own row: its *rank* is the number of own rows at the last lookup before that.
+
+        Each row that a loop yields from the store becomes an own row, and so does each row that the loop's body reads.
+        Such a row must still come from the store, and only once. So a loop that begins with n own rows takes only those
+        with a rank below n from `own`, and all others from the store.
+        """
         self._before: IndexOverlay | None = None
         """The sort keys that the own rows had before the run. A count subtracts them from the store's number."""
         self._changes: _ChangeFinder | None = None
@@ -195,7 +191,7 @@ class RunIndex:
         # Both steps return None where their fast path does not apply, and `items` then takes over.
         stored = rows.reader().first_found(self.stored, span, limit, reverse=reverse)
         decoded = None if stored is None else rows.load_all(stored, self.codec, self.keys, len(table))
-        if decoded is None or rows.has_missed_rows:
+        if decoded is None or rows.has_missed_rows:  # `items` checks each row that the index may have misplaced.
             decoded = self.items(span, reverse=reverse, wanted=limit)
         for item in decoded:
             yield item
@@ -219,10 +215,10 @@ class RunIndex:
             is_own = rows.is_command and (not raw or rows.holds(key) or key in run.writes)
             if is_own and not listed.is_on_page(span, self._sort_keys(key, rows.value(key))):
                 continue
-            item = self.keys.decode(key, skip), rows.found(key, self.codec, raw)
-            if not rows.has_missed_rows or listed.is_on_page(span, self._sort_keys(key, item[1])):
-                yield item
-                rows.reader()
+            decoded_key, record = self.keys.decode(key, skip), rows.found(key, self.codec, raw)
+            if not rows.has_missed_rows or listed.is_on_page(span, self._sort_keys(key, record)):
+                yield decoded_key, record
+                rows.reader()  # This raises if the loop has outlived its method.
 
     def _sort_keys(self, key: str, record: Any) -> Iterator[str]:
         return (self.stored.sort_key(key, entry) for entry in self.entries_of(key, self.value_of(record)))
@@ -243,13 +239,21 @@ class RunIndex:
         if not own_at_start:
             return own, stored
         # Leave out the rows that are own ones now, which are those with a rank below `own_at_start`. A row that becomes
-        # an own one during the loop gets a later rank, and so still comes from the store.
+        # an own one during the loop gets a later rank, and so still comes from the store. `row[1]` is the row's key.
         return own, (row for row in stored if ranks.get(row[1], own_at_start) >= own_at_start)
 
     def _with_sort_keys(
         self, span: Range, *, reverse: bool, wanted: int, value: Any
     ) -> Iterator[tuple[str, tuple[Any, Any]]]:
-        """Yield each row of a span as its sort key and its (key, value) pair. value: that of a `find`, or ABSENT."""
+        """Yield each row of a span as its sort key and its (key, value) pair. value: that of a `find`, or ABSENT.
+
+        We usually trust the store's entry for a row, but check the decoded value in two cases:
+
+        - This is a `find`, and the index `is_computed`: a property or a serializer stands between a value and its JSON,
+          so a stored entry may not fit the row's value.
+        - The run has met a *missed* row, which the class reads with another value than the stored one, for example
+          because of a new validator.
+        """
         own, others = self._begin_loop(span, reverse=reverse, wanted=wanted)
         rows, run = self.rows, self.rows.reader()
         is_computed_find = self.layout.is_computed and value is not ABSENT
@@ -262,11 +266,11 @@ class RunIndex:
             is_own = rows.is_command and (not raw or rows.holds(key) or key in run.writes)
             if is_own and not self._is_in(span, key, rows.value(key)):
                 continue
-            item = self.keys.decode(key, skip), rows.found(key, self.codec, raw)
+            decoded_key, record = self.keys.decode(key, skip), rows.found(key, self.codec, raw)
             needs_check = is_computed_find or rows.has_missed_rows
-            if not needs_check or self._is_in(span, key, item[1], value):
-                yield sort_key, item
-                if not rows.is_open:
+            if not needs_check or self._is_in(span, key, record, value):
+                yield sort_key, (decoded_key, record)
+                if not rows.is_open:  # The loop has outlived its method, for which `reader` raises.
                     rows.reader()
 
     def _is_in(self, span: Range, key: str, record: Any, sought: Any = ABSENT) -> bool:
@@ -325,7 +329,7 @@ class RunIndex:
         if query_has_missed_rows and (count is None or 0 < count <= FULL_PAGE_ROWS):
             count = sum(1 for _ in islice(self.items(span, reverse=False, wanted=limit or 0), limit))
         elif count is None:  # The servers cannot count, so the rows have to be read.
-            others = (1 for row in reads.rows(run, span, wanted=limit or 0) if row[1] not in self.values)
+            others = (1 for _, key, _ in reads.rows(run, span, wanted=limit or 0) if key not in self.values)
             count = sum(islice(others, limit))
         elif self.values:  # The store has counted the own rows at their old places.
             count -= self._sort_keys_before(caller).count(*span)
@@ -386,14 +390,15 @@ class RunIndex:
         return self._decoded(found, span, value)
 
     def _decoded(self, found: list[tuple[str, bytes]], span: Range, value: Any) -> Iterator[tuple[Any, Any]]:
+        """Yield the items for `find_few`, with the same checks as in `_with_sort_keys`."""
         rows, skip, is_computed = self.rows, len(self.stored.table), self.layout.is_computed
         for key, raw in found:
             if not rows.is_open:
                 rows.reader()
-            item = self.keys.decode(key, skip), rows.found(key, self.codec, raw)
+            decoded_key, record = self.keys.decode(key, skip), rows.found(key, self.codec, raw)
             needs_check = is_computed or rows.has_missed_rows
-            if not needs_check or self._is_in(span, key, item[1], value):
-                yield item
+            if not needs_check or self._is_in(span, key, record, value):
+                yield decoded_key, record
 
     def missing(self) -> Iterator[Any]:
         """Yield the keys of the rows that the index misses: they have no entries, or others than their decoded value.
@@ -482,9 +487,10 @@ class RunIndex:
 
         For a list, that is one of its items. The result is empty for a value that cannot be indexed.
         """
-        known = self._listed.get(key)
-        if known and not _is_replaced(value, known[0]):
-            return known[1]
+        if cached := self._listed.get(key):
+            cached_value, cached_entries = cached
+            if not _is_replaced(value, cached_value):
+                return cached_entries
         try:
             entries = {} if value is ABSENT else self.layout.entries(value)
         except TypeError, ValueError:  # The method may yet complete the record.

@@ -14,14 +14,6 @@ with three exceptions:
 
 For an assignment, the table calls `check` on each of its unique indexes, then puts the records into their rows, and
 then calls `assigned`. So a duplicate in one index leaves all of them as they were.
-
-The *own* rows are those that the run holds as objects. The base class (run_index.py) keeps their indexed values in
-`values`, and their sort keys in `own`. `stored` describes the store's index, in which `stored.span(entry)` is the range
-of the rows with an entry. `run` is the transaction, and `run.before(key)` is a row's JSON without the run's writes.
-
-The last part of the file is for fields that the servers cannot keep unique. If `layout.is_computed`, a serializer or a
-property decides the stored form, so we check that form too. If `layout.is_scanned`, the servers have no index, and a
-scan of a small table stands in for it.
 """
 
 from __future__ import annotations
@@ -49,7 +41,16 @@ _HOW_TO_SWAP = ". To swap the values of two rows, assign both rows in one call o
 
 
 class UniqueRunIndex(RunIndex):
-    """A unique index during one run of a command."""
+    """A unique index during one run of a command.
+
+    It has to look in two places for a row with some entry, which we call a *holder* of that entry:
+
+    - The *own* rows are those that the run has as objects. The base class (run_index.py) keeps their indexed values in
+      `values`, and their sort keys in `own`.
+    - All other rows are in the store's index, where `stored.span(entry)` is the range of the entry's holders.
+
+    In the methods, `run` is the transaction, and `run.before(key)` is a row's JSON without the run's writes.
+    """
 
     __slots__ = ("_has_found_holder", "_settled")
 
@@ -79,7 +80,7 @@ class UniqueRunIndex(RunIndex):
         """
         run, stored = self.rows.reader(), self.stored
         checked: list[_CheckedRow] = []
-        firsts: dict[str, str] = {}  # the first of these rows that has each entry
+        first_with_entry: dict[str, str] = {}  # the first of these rows that has each entry
         for key, record in records.items():
             indexed = self.value_of(record)  # With a list, that is the whole list, and each `value` is an item.
             entries = self.entries_of(key, indexed)
@@ -88,9 +89,8 @@ class UniqueRunIndex(RunIndex):
             for entry, value in entries.items():
                 if not self.layout.counts_as_unique(value):
                     continue
-                first = firsts.setdefault(entry, key)
-                # Two of these records have the entry. That is allowed only if both rows had it before the run.
-                if first != key and not (self._has_had(first, entry) and self._has_had(key, entry)):
+                first = first_with_entry.setdefault(entry, key)
+                if first != key and not self._shared_before_run(first, key, entry):
                     raise self._duplicate(first, value)
                 if old_entries is None:  # If the old row would cost a fetch, we do without it and look each entry up.
                     old_entries = {*stored.entries(run.before(key))} if run.knows_before(key) else set()
@@ -103,15 +103,16 @@ class UniqueRunIndex(RunIndex):
             checked.append((key, indexed, entries, is_alone))
         return checked
 
-    def _check_others(self, key: str, value: Any, entry: str, ignored: dict[str, Any]) -> bool:
+    def _check_others(self, key: str, value: Any, entry: str, together: dict[str, Any]) -> bool:
         """Raise Duplicate if another row has the entry that the row at `key` is to get.
 
-        ignored: the records that are being assigned together, including this one. Their old entries do not count.
+        together: the records that are being assigned together, including this one. Their old entries do not count.
 
         Returns True only if the lookup has found no row at all. A row that has given the entry up allows the
         assignment, but it may take the entry back by a change in place, so the result is then False.
         """
-        if self.layout.is_scanned and self._is_too_long_to_scan():  # It logs a warning, and the value goes unchecked.
+        # If the servers cannot keep the index, the lookup scans the table. In a large one, the value goes unchecked.
+        if self.layout.is_scanned and self._is_too_long_to_scan():
             return False
         rows, run, span = self.rows, self.rows.reader(), self.stored.span(entry)
         if run.runs_once:
@@ -132,13 +133,14 @@ class UniqueRunIndex(RunIndex):
                 # logs a warning, and has the commit save the row under its new entry if it may.
                 rows.found(other, self.codec, raw)
                 continue
-            if other in ignored or (is_own and not self._has(other, entry)):  # That row has given the entry up.
+            has_given_it_up = other in together or (is_own and not self._has_now(other, entry))
+            if has_given_it_up:
                 continue
-            if self._has_had(key, entry):  # Our row had the entry before the run, and may keep it.
+            if self._had_before_run(key, entry):  # Our row had the entry before the run, and may keep it.
                 break
             # A single stored row gets the value of a row that the run has not written. That may be the first half of a
             # swap, so the error says how to make one.
-            may_be_swap = other not in run.writes and len(ignored) == 1 and run.before(key) is not None
+            may_be_swap = other not in run.writes and len(together) == 1 and run.before(key) is not None
             raise self._duplicate(other, value, _HOW_TO_SWAP if may_be_swap else "")
         return is_alone
 
@@ -152,26 +154,30 @@ class UniqueRunIndex(RunIndex):
         except TypeError:
             return False
 
-    def _check_takers(self, value: Any, entry: str, ignored: dict[str, Any]) -> None:
+    def _check_takers(self, value: Any, entry: str, together: dict[str, Any]) -> None:
         """Raise Duplicate if the run has newly given this entry to another row.
 
         `check` and `_check_others` let a row keep the entry that it had before the run. But suppose that a command
         changes Ann's address, gives the old one to Bob, and then gives it to Ann again. That has to raise.
         """
         for _, other in self.own.between(*self.stored.span(entry)):
-            if other not in ignored and self._has(other, entry) and not self._has_had(other, entry):
+            if other not in together and self._has_now(other, entry) and not self._had_before_run(other, entry):
                 raise self._duplicate(other, value)
 
-    def _has(self, key: str, entry: str) -> bool:
+    def _has_now(self, key: str, entry: str) -> bool:
         """Whether an own row has this entry now."""
         return entry in self.entries_of(key, self.value_at(key))
 
-    def _has_had(self, key: str, entry: str) -> bool:
+    def _had_before_run(self, key: str, entry: str) -> bool:
         """Whether a row had this entry before the run, either as it was stored or as the class reads it."""
         before = self.rows.reader().before(key)
         if not isinstance(before, bytes):
             return False
         return entry in self.stored.entries(before) or entry in (self.layout.entries_as_read(self.codec, before) or ())
+
+    def _shared_before_run(self, key: str, other: str, entry: str) -> bool:
+        """Whether both rows had this entry before the run. Such an old duplicate may stay."""
+        return self._had_before_run(key, entry) and self._had_before_run(other, entry)
 
     def assigned(self, checked: list[_CheckedRow]) -> None:
         """Note that the records which `check` has passed are in their rows."""
@@ -185,23 +191,23 @@ class UniqueRunIndex(RunIndex):
 
     def finish(self) -> None:
         """At the end of the run, check the rows that the run has written, which it may have changed in place."""
-        self.follow_rows(self.values)
+        self.follow_rows(self.values)  # This calls `place` for each row that has changed, and so unsettles it.
         run, settled = self.rows.reader(), self._settled
-        if self.layout.is_computed:
+        if self.layout.is_computed:  # A serializer or a property decides the stored form, which may collide too.
             self._check_stored_forms()
         if len(settled) == len(self.values):
             return
-        written = [key for key in self.values if key not in settled and key in run.writes]
-        for key in written:
+        unchecked = [key for key in self.values if key not in settled and key in run.writes]
+        for key in unchecked:
             # A value that cannot be indexed has no entry, and would escape the check. We refuse such a row unless it
             # was already stored without one. An empty list has no entry either, but `entries` does not raise for that.
             if not self.own.sort_keys[key] and self.values[key] is not ABSENT:
                 before = run.before(key)
-                was_stored_so = isinstance(before, bytes) and self.layout.definition.entries(before) is None
-                if not was_stored_so:
+                was_unindexable = isinstance(before, bytes) and self.layout.definition.entries(before) is None
+                if not was_unindexable:
                     self.layout.entries(self.values[key])  # It raises why no lookup would find the row.
-        if written:
-            self.check({key: self.rows.value(key) for key in written})
+        if unchecked:
+            self.check({key: self.rows.value(key) for key in unchecked})
 
     # --- rare cases: values whose stored form the class computes ------------------------------------------------------
 
@@ -216,20 +222,20 @@ class UniqueRunIndex(RunIndex):
         - The JSON has no entries at all. No lookup can find such rows, so we scan the table for the value's entries.
         """
         run, stored = self.rows.reader(), self.stored
-        firsts: dict[str, str] = {}
+        first_with_entry: dict[str, str] = {}
         missed: dict[str, Any] = {}  # the new values of the rows for which the servers will have no entry
         for key, value in self.values.items():
             if key not in run.writes or value is ABSENT or not self.layout.counts_as_unique(value):
                 continue
             value_entries, json_entries = self.entries_of(key, value), stored.entries(run.writes[key])
             if not json_entries:
-                missed |= {entry: item for entry, item in value_entries.items() if not self._has_had(key, entry)}
+                missed |= {entry: item for entry, item in value_entries.items() if not self._had_before_run(key, entry)}
             for entry in json_entries:
                 item = value_entries.get(entry, value)
                 if not self.layout.counts_as_unique(item):
                     continue
-                first = firsts.setdefault(entry, key)
-                if first != key and not (self._has_had(first, entry) and self._has_had(key, entry)):
+                first = first_with_entry.setdefault(entry, key)
+                if first != key and not self._shared_before_run(first, key, entry):
                     raise self._duplicate(first, item)
                 if entry not in value_entries:  # `check` looks up only the entries of the value.
                     self._check_stored_form(key, item, entry)
@@ -241,7 +247,7 @@ class UniqueRunIndex(RunIndex):
         run = self.rows.reader()
         self._warn_of_form("misses rows, because the same value can be stored in different forms")
         for _, other, _ in run.reads_of(self.stored).holders(run, self.stored.span(entry)):
-            if other not in run.writes and not self._has_had(key, entry):
+            if other not in run.writes and not self._had_before_run(key, entry):
                 raise self._duplicate(other, value)
 
     def _check_by_scan(self, values: dict[str, Any]) -> None:
@@ -257,7 +263,7 @@ class UniqueRunIndex(RunIndex):
                         raise self._duplicate(key, values[entry])
 
     def _is_too_long_to_scan(self) -> bool:
-        """Whether no commit could validate the scan that stands in for an index which the servers cannot keep."""
+        """Whether the table is too large for a commit to validate a scan of it. If so, this logs a warning."""
         run, table = self.rows.reader(), self.stored.table
         if run.count(table, prefix_end(table)) <= _SCANNED_ROWS_MAX:
             return False

@@ -1,11 +1,7 @@
 """Reads the samples of earlier versions with the new class, and says what differs.
 
 A *sample* is a row that some version of the class has written, together with its *meaning*, which is the JSON of the
-values that the class reads from it, with all defaults filled in. A meaning has VARIES in place of a value that differs
-at each reading, and a short *digest* in place of a computed default, because that may be a secret.
-
-A *place* is a position in a row, such as ("homes", "0", "city"). A *path* is how a finding names it, such as
-"users.homes.city".
+values that the class reads from it, with all defaults filled in. If the meaning changes, so would that of real rows.
 
 Take a record that began with the field `name`. Its second version added `plan: str = "free"`, and the new class changes
 that default to "paid". The sample of the first version goes through the stages of `SampleReview.run` like this:
@@ -19,15 +15,13 @@ that default to "paid". The sample of the first version goes through the stages 
 6. The next history has the old row with its new meaning, and then the new sample. `check_shape` saves that history
    only if the user accepts the findings.
 
-Each old value that the new class refuses or reads differently becomes a finding, with these exceptions:
+Each old value that the new class refuses or reads differently becomes a finding, except in these cases:
 
 - The field was only added or removed, or its type has changed in a way that the comparison of the shapes has already
   reported (quorate/replicated/schema/diff.py).
-- The old meaning is VARIES, or the user has accepted `PATH:varies` for that path.
+- The value differs at each reading, like a random UUID, so that the meaning has the marker VARIES in its place. The
+  user can also say so of a field, by accepting `PATH:varies`.
 - Only the name of an enum's member is new (`is_same` in meanings.py).
-
-A shape file of 0.5.0 has no samples. We then say that the *past is unknown*, and the new class also writes rows that
-lack a field with a default, to stand in for the older rows that the store may hold.
 """
 
 from __future__ import annotations
@@ -70,8 +64,10 @@ _MAKE_DISTINCT: Final = "first give the rows distinct values, or None, with chan
 
 
 class _Location(NamedTuple):
+    """What a shape says about a *place*, which is a position in a row, such as ("homes", "0", "city")."""
+
     path: str
-    """How findings name the place."""
+    """How findings name the place, such as "users.homes.city"."""
     types: list[Type]
     """The types that a value there may have, which are several in a union. It is empty if the shape lacks the place."""
 
@@ -141,8 +137,10 @@ class SampleReview:
     def run(self, history: SampleHistory | None, varies: Collection[str]) -> tuple[list[SchemaFinding], SampleHistory]:
         """Return the findings, and the history that the file will have once they are accepted.
 
-        history: what the file has for this field, or None if the past is unknown. varies: the paths for which the user
-        has accepted `PATH:varies`.
+        history: what the file has for this field. It is None for a file of Quorate 0.5.0, which has no samples, so that
+            the *past is unknown*. The new class then also writes rows that lack a field with a default, to stand in for
+            the older rows that the store may hold.
+        varies: the paths for which the user has accepted `PATH:varies`.
         """
         past, is_past_known = history or SampleHistory(), history is not None
         self._varies = {*past.varies, *(path for path in varies if path.split(".")[0] == self._sampled.field)}
@@ -205,8 +203,7 @@ class SampleReview:
         accepted = history.accepted if history else []
         findings: list[SchemaFinding] = []
         for index in self._indexes():
-            # An index has a part for each indexed field, which is always a field of the row's outermost record.
-            places = [(str(part.name),) for part in index.definition.parts]
+            places = _indexed_places(index)
             has_new_field = not all(self._sampled.locate(self._old, place).types for place in places)
             # If the past is unknown, there is no list of accepted faults, and an unchanged class must not fail. So we
             # then try only an index on a new field, because that index is surely new.
@@ -230,9 +227,12 @@ class SampleReview:
         return sorted(self._sampled.indexes, key=lambda index: index.names)
 
     def _redacted(self, sample: Sample) -> Sample:
-        """Return a sample as the file may show it, with digests in place of the computed defaults in its meaning."""
-        # The last argument is the part of the row that the first one stems from, which here is the whole row.
-        return Sample(sample.row, self._redactor.redacted(sample.meaning, sample.row, sample.row))
+        """Return a sample as the file may show it.
+
+        A default that the class computes may be a secret, so the meaning gets a short *digest* in its place. The next
+        review can still tell whether the value has changed, since `revealed` replaces a digest by a value that fits it.
+        """
+        return Sample(sample.row, self._redactor.redacted(sample.meaning, sample.row, given=sample.row))
 
     def _path(self, place: TreePath) -> str:
         """Return the path of a place in an old sample."""
@@ -264,7 +264,8 @@ class SampleReview:
             places = [place for place, leaf in leaves(meaning) if any(revealed(leaf, text) == text for text in texts)]
             # 0.11.0 also took a `Field(...)` without a default for an optional field, and made a variant that lacks it.
             # No release has written such a row. So we leave it out if the class refuses it but takes the first row.
-            if not (places and refusal(self._codec, row) and not refusal(self._codec, version[0].row)):
+            was_never_stored = places and refusal(self._codec, row) and not refusal(self._codec, version[0].row)
+            if not was_never_stored:
                 yield Sample(row, patched(meaning, dict.fromkeys(places, VARIES)))
 
     def _note_members(self, versions: list[Version]) -> None:
@@ -309,14 +310,9 @@ class SampleReview:
         if refusal(self._codec, row):
             # We replace the refused values, so that the rest of the row can still be compared.
             row, refused = self._repaired(row)
-            paths = {place: self._path(place) for place in refused}
-            if any(path.startswith(reported + ".") for path in paths.values() for reported in self._reported_paths):
-                return  # The type of a field around it has changed, which has been reported.
-            for place, path in paths.items():
-                if not self._is_reported(path):
-                    reason = self._reasons.setdefault(path, " ".join(refused[place].split())[:120])
-                    advice = f"the class says {reason!r}, so first repair such rows with change_rows"
-                    self._examples[path, Harm.UNREADABLE, advice].append(f"{_shown(get(sample.row, place))} is refused")
+            if any(map(self._is_inside_reported_field, refused)):
+                return  # The new type of that field explains the refusal, and the user has heard of it.
+            self._note_refusals(sample.row, refused)
             if () in refused:
                 return  # The row is refused as a whole, so nothing is left to compare.
             # The replaced values are not those of the old row, so the comparison must skip them.
@@ -325,13 +321,27 @@ class SampleReview:
             # A digest that matches the present value is replaced by that value, and so shows no difference.
             old_meaning = revealed(old_meaning, self._meaning_of(self._codec.decode(to_json(row), "")))
         new_meaning = self._read(row, old_meaning)
-        for place, old, new in self._differences(old_meaning, new_meaning, ()):
+        for place, old, new in self._differences(old_meaning, new_meaning, place=()):
             # Findings end up in the logs of CI, so they show no more than the file does.
             in_file = get(sample.meaning, place)
             shown_old = in_file if has_digests(in_file) else old
-            shown_new = self._redactor.redacted(new, row, get(row, place))
+            shown_new = self._redactor.redacted(new, row, given=get(row, place))
             self._note_change(self._path(place), shown_old, shown_new, is_default=self._lacks(row, place))
         yield _Reading(Sample(row, old_meaning), Sample(row, new_meaning))
+
+    def _is_inside_reported_field(self, place: TreePath) -> bool:
+        """Whether the comparison of the shapes has reported a field that contains this place."""
+        path = self._path(place)
+        return any(path.startswith(reported + ".") for reported in self._reported_paths)
+
+    def _note_refusals(self, row: Any, refused: dict[TreePath, str]) -> None:
+        """Note the values of an old row that the class refuses. refused: the class's message for each such place."""
+        for place, message in refused.items():
+            path = self._path(place)
+            if not self._is_reported(path):
+                reason = self._reasons.setdefault(path, " ".join(message.split())[:120])
+                advice = f"the class says {reason!r}, so first repair such rows with change_rows"
+                self._examples[path, Harm.UNREADABLE, advice].append(f"{_shown(get(row, place))} is refused")
 
     def _lacks(self, row: Any, place: TreePath) -> bool:
         """Whether the row lacks the field that a place is in, so that the value there comes from a default.
@@ -351,7 +361,8 @@ class SampleReview:
         # A stored member that reads as another one is always noted. The comparison of the shapes cannot have reported
         # that, because a shape has no names of members. If both have the same stored value (`sort_key`), the enum's
         # names have moved. Otherwise the class converts the value.
-        if member_names(old) and member_names(new) and not is_default:
+        is_stored_member = member_names(old) and member_names(new) and not is_default
+        if is_stored_member:
             advice = _KEEP_VALUES if sort_key(old) == sort_key(new) else _KEEP_READING
         elif self._is_reported(path) or (path in self._varies and VARIES in text_of(new)):
             return  # The user has heard of this field already, or its default is allowed to vary.
@@ -431,7 +442,7 @@ class SampleReview:
             # pair them in the order of their stored values, which a rename does not change.
             for key, other in zip(sorted(before, key=sort_key), sorted(after, key=sort_key), strict=True):
                 are_members = member_names(key) and member_names(other)
-                if not (is_same(key, other, ()) if are_members else sort_key(key) == sort_key(other)):
+                if not (is_same(key, other, old_names=()) if are_members else sort_key(key) == sort_key(other)):
                     yield place, key, other
                 yield from self._differences(before[key], after[other], (*place, key))
 
@@ -443,7 +454,7 @@ class SampleReview:
         (`entries_as_read`). The index *misses* a row if the two differ, or if the read values cannot be indexed (None).
         A unique index has *duplicates* if two rows get the same entries.
         """
-        places = [(str(part.name),) for part in index.definition.parts]
+        places = _indexed_places(index)
         name = f"the index on {', '.join(step for (step,) in places)}"
         faults, first_with_entries = dict[str, SchemaFinding](), dict[object, Any]()
         for row, meaning in samples:
@@ -457,12 +468,7 @@ class SampleReview:
             if entries is None or entries != index.definition.entries(raw):
                 change = f"{name} misses a row with {_shown(*stored)}"
                 faults.setdefault(f"{name} misses rows", SchemaFinding(path, Harm.INDEX, change, _REINDEX))
-            if not entries or not index.is_unique:
-                continue
-            if entries != index.entries_as_read(self._codec, raw):
-                continue  # The value differs at each reading, so it collides with no other.
-            # We cannot judge a value that varies, and any number of rows may have None.
-            if VARIES in read_values or not index.counts_as_unique(index.values_of(self._codec.decode(raw, ""))):
+            if not entries or not self._can_collide(index, raw, entries, read_values):
                 continue
             # Many samples share a value, since each edit changes only one place, and that says nothing about real rows.
             # So we report only different values with the same entries, such as "Ann" and "ann" if case is ignored, and
@@ -477,6 +483,22 @@ class SampleReview:
                 continue
             faults.setdefault(f"{name} has duplicates", SchemaFinding(path, Harm.INDEX, change, _MAKE_DISTINCT))
         return faults
+
+    def _can_collide(self, index: IndexLayout, raw: bytes, entries: object, read_values: list[Any]) -> bool:
+        """Whether we should look for duplicates of the row `raw`, given the entries and values of one reading of it."""
+        if not index.is_unique:
+            return False
+        if entries != index.entries_as_read(self._codec, raw):
+            return False  # A second reading gives another value, so the row collides with no other.
+        if VARIES in read_values:
+            return False  # We cannot tell which values real rows have.
+        # Any number of rows may have None, for which `counts_as_unique` is False.
+        return index.counts_as_unique(index.values_of(self._codec.decode(raw, "")))
+
+
+def _indexed_places(index: IndexLayout) -> list[TreePath]:
+    """The places of the indexed fields. Each has one step, because only a row's outermost record can be indexed."""
+    return [(str(part.name),) for part in index.definition.parts]
 
 
 def _features(row: Any) -> set[object]:

@@ -220,20 +220,15 @@ def _later_names(sought: str, found: str) -> Iterator[str]:
 class _Deletion:
     """Chooses the commands that delete an instance. The caller sends them, blocking or not, until `start` is empty.
 
-    Each command asks to delete the *current range*, from `start` to `_end`. `_later` has the ranges that are still to
-    come. The `next` of an answer is one of these:
-
-    - It is empty if the range is gone. We take the next range from `_later`, or are done.
-    - It is `start` if the servers cannot begin yet. We pause, and send the same range again.
-    - It is `_end` if the range is large. The servers then delete the rest by themselves, in steps, which is a *sweep*.
-      To wait for that, we send the empty range from `_end` to `_end`, whose `next` is `_end` until the sweep is over.
-    - It is any other key if the servers have made no sweep for the rest. We go on from that key.
-
-    So the ranges come in this order, and a small instance needs only the first and the last:
+    Each command asks to delete the *current range*, from `start` to `_end`. If that is large, the servers go on
+    deleting it by themselves, in steps, which is a *sweep*. The ranges come in this order:
 
     1. The keys after the counters, which are all of the instance's data.
-    2. If that has begun a sweep, the definitions of the indexes, and then the empty range.
-    3. The keys before the counters.
+    2. Only if that has begun a sweep, the definitions of the indexes. The instance's calls wait until the sweep is
+       over, so nobody needs the indexes, and without them the sweep need not remove every single entry.
+    3. In that case also the empty range at the instance's end. The servers do not report it as gone until the sweep is
+       over, so that is how we wait.
+    4. The keys before the counters.
 
     The caller puts `with deletion:` around each command. That turns a failure after the deletion has begun into
     OutcomeUnknown. In a `with Bookmark():` block, it also makes the next query linearizable, because a local read could
@@ -269,17 +264,20 @@ class _Deletion:
         step = _decode_step(answer)
         if not isinstance(step, etcd.DeleteStep):
             raise Refused(f"cannot delete the instance: {step.message}")
-        if step.next == self.start:  # The servers cannot begin yet, or their sweep is not over.
+        # `step.next` is the key from which to go on, or empty if the current range is gone.
+        if step.next == self.start:  # The servers cannot begin yet, or their sweep is not over. We ask again.
             return step.pause_s(self.start, time.monotonic() - self._called_at)
-        if not self._has_begun and step.next == self._end:
-            # The first command has begun a sweep, and the instance's calls wait until that is over. So nobody needs the
-            # indexes. Deleting their definitions now spares the sweep the removal of every single entry.
-            self._later.append((step.next, self._end))  # This is the empty range by which we wait for the sweep.
+        is_sweeping_data = not self._has_begun and step.next == self._end
+        if is_sweeping_data:
+            empty_range = self._end, self._end
+            self._later.append(empty_range)
             self.start, self._end = self._definitions
-        elif step.next or not self._later:  # Go on in this range. After the last range, `start` becomes empty.
+        elif step.next:
             self.start = step.next
-        else:
+        elif self._later:
             self.start, self._end = self._later.pop()
+        else:
+            self.start = b""
         self._has_begun = True
         return 0.0
 

@@ -53,7 +53,10 @@ SCHEMA: Final = "schema:"
 """Begins a digest from `schema_note`. An entry of Quorate 0.7.0 has no such notes, no engines, and no KEYS."""
 EXTRA_ALLOWED: Final = "extra:allowed"
 EXTRA_UNREAD: Final = "extra:unread"
-"""Whether Pydantic reads members that are not fields of the record.  These and the next notes are new in 0.9.0."""
+"""Whether Pydantic reads the keys of a JSON object that are not fields of its record.
+
+These and the next notes are new in 0.9.0.
+"""
 EXCLUDED: Final = "excluded:"
 """Precedes the name of a field that the model reads but never writes, so that its shape lacks the field."""
 OWN_NAME: Final = "named:"
@@ -126,18 +129,24 @@ def coercions_of(fields: Mapping[str, tuple[str, tuple[Any, ...]]], renames: Ren
     """
     notes: set[CoercionNote] = set()
     for field, (_, types) in fields.items():
-        # The last annotation is that of the rows, and only a table has another one before it.
+        # The last annotation is that of the rows. Only a table has another one before it, which is that of its keys.
         for place, annotation in zip((ROW, KEY), reversed(types), strict=False):
             notes.update((field, *note) for note in _of_annotation(annotation, place))
         if _has_own_defaults(field, types[-1]):
             notes.add((field, ROW, OWN_DEFAULTS))
-    if not renames:
-        return notes
-    # The notes so far have the names in Python, so we repeat those of a renamed field under its stored name. The old
-    # ones stay, because another record in the same rows may have a field of that name.
+    if renames:
+        notes |= _under_stored_names(notes, renames)
+        notes.update(_of_renames(fields, renames))
+    return notes
+
+
+def _under_stored_names(notes: set[CoercionNote], renames: Renames) -> set[CoercionNote]:
+    """Repeat the notes of each renamed field under its stored name, because the walks know only its name in Python.
+
+    The original notes must stay, because another record in the same rows may have a field of that name.
+    """
     pairs = [(own + end, stored + end) for _, names in renames for own, stored in names.items() for end in ("", KEYS)]
-    notes |= {(field, stored, how) for field, place, how in notes for own, stored in pairs if own == place}
-    return notes.union(_of_renames(fields, renames))
+    return {(field, stored, how) for field, place, how in notes for own, stored in pairs if own == place}
 
 
 def _has_own_defaults(field: str, annotation: Any) -> bool:
@@ -201,7 +210,7 @@ def _of_type(info: Any, place: str, seen: set[int]) -> Iterator[tuple[str, str]]
         is_usual = model.model_validate_json.__module__.startswith("pydantic.")
         yield from [(place, LAX)] if is_usual else _converted(place)
         yield from _of_schema(model.__pydantic_core_schema__, place, {})
-    elif hasattr(info, "fields") and id(info) not in seen:
+    elif hasattr(info, "fields") and id(info) not in seen:  # This is a record that msgspec reads itself.
         seen.add(id(info))
         for field in info.fields:
             yield from _of_type(field.type, field.encode_name, seen)
@@ -229,11 +238,7 @@ def _of_schema(schema: Any, place: str, known: dict[Any, Any]) -> Iterator[tuple
     known |= {definition["ref"]: definition for definition in schema.get("definitions", ())}
     yield from _of_constraints(schema, place)
     yield from _of_other_members(schema, place)
-    # This is the schema that Pydantic makes for `SkipValidation`.
-    skips_validation = kind == "any" and "serialization" in schema
-    # In all these cases a value of any type may pass: the program's code sees it first, the model has its own
-    # `__init__`, an error is replaced by a default, or nothing is checked.
-    if kind not in _PLAIN_SCHEMAS or schema.get("custom_init") or "on_error" in schema or skips_validation:
+    if _may_take_anything(schema):
         yield from _converted(place, schema)
     # Pydantic's own types, such as `AwareDatetime` and `EmailStr`, get a digest by which the import recognises them.
     elif kind == "datetime" or (kind == "function-after" and _is_of_pydantic(schema["function"]["function"])):
@@ -249,12 +254,28 @@ def _of_schema(schema: Any, place: str, known: dict[Any, Any]) -> Iterator[tuple
     elif kind == "definition-ref" and (schema["schema_ref"], place) not in known:
         known[schema["schema_ref"], place] = None
         yield from _of_schema(known[schema["schema_ref"]], place, known)
-    # These keys hold the inner schemas, which describe the same place. Each has one schema or a list, except that the
-    # choices of a tagged union are a dict by their tags.
+    for inner in _inner_schemas(schema):
+        yield from _of_schema(inner, place, known)
+
+
+def _may_take_anything(schema: Any) -> bool:
+    """Whether a value of any type may pass a core schema."""
+    is_seen_by_program = schema["type"] not in _PLAIN_SCHEMAS or bool(schema.get("custom_init"))
+    replaces_errors = "on_error" in schema  # A wrong value then gives the default.
+    skips_validation = schema["type"] == "any" and "serialization" in schema  # `SkipValidation` makes such a schema.
+    return is_seen_by_program or replaces_errors or skips_validation
+
+
+def _inner_schemas(schema: Any) -> Iterator[Any]:
+    """Yield the schemas inside one that describe the same place, such as a list's items or a union's choices."""
     for name in ("schema", "items_schema", "values_schema", "choices"):
-        inner = [*schema[name].values()] if (kind, name) == ("tagged-union", "choices") else schema.get(name, [])
-        for part in inner if isinstance(inner, list) else [inner]:
-            yield from _of_schema(part, place, known)
+        inner = schema.get(name, [])
+        if name == "choices" and schema["type"] == "tagged-union":
+            yield from inner.values()  # These choices are a dict by their tags.
+        elif isinstance(inner, list):
+            yield from inner
+        else:
+            yield inner
 
 
 def _of_constraints(schema: Any, place: str) -> Iterator[tuple[str, str]]:

@@ -106,8 +106,8 @@ class Defaults:
         notice that such a default has replaced a constant."""
         self._files = files
         self._stored_names = {class_of(record): names for record, names in renames}
-        given = [(place, default, None) for place, default in plain.items()]
-        for place, default, factory in (*given, *_in_records(described, renames)):
+        of_class = [(place, default, None) for place, default in plain.items()]  # These never have a factory.
+        for place, default, factory in (*of_class, *_in_records(described, renames)):
             if place in varying:
                 self.known[place] = COMPUTED
             elif factory is None and self._is_made_at_start(default):
@@ -130,13 +130,15 @@ class Defaults:
         is_sorted: whether `old` may have been sorted before it was recorded, as Quorate 0.11.0 did with some lists.
         is_dict: whether the default is itself no record, so that its keys count even if it has records inside.
         """
-        new = self._first_value(place) if place in self.factories else self._of_this_start.get(place, self.known[place])
-        # Here, COMPUTED means that the factory has raised, or that the default has no JSON or is declared to vary. With
-        # nothing to compare, such a default passes, unless its factory needs the record's other fields. We ask for a
-        # failed call as well as the signature, because a decorator may supply the arguments that a signature shows.
-        if new == COMPUTED and place in self.factories and _takes_other_fields(self.factories[place]):
-            return False  # Its value depends on the row, whereas `old` was the same for all rows.
-        if new == COMPUTED or is_same(old, new, has_records=has_records, is_dict=is_dict):
+        is_factory = place in self.factories
+        new = self._first_value(place) if is_factory else self._of_this_start.get(place, self.known[place])
+        if new == COMPUTED:
+            # The factory has raised, or the default has no JSON or is declared to vary. With nothing to compare, it
+            # passes. The exception is a factory that needs the record's other fields, because its value depends on the
+            # row, whereas `old` was the same for all rows. The signature alone would not show that, because a decorator
+            # may supply the arguments.
+            return not (is_factory and _takes_other_fields(self.factories[place]))
+        if is_same(old, new, has_records=has_records, is_dict=is_dict):
             return True
         # The order of `list(SOME_SET)` differs between processes.
         may_be_shuffled = is_sorted or all(map(self._may_be_from_set, _lists_in(new)))
@@ -160,7 +162,8 @@ class Defaults:
         A factory that raises when it is called alone does not count. It usually needs the record's other fields, and
         then gives the same value for the same row.
         """
-        return bool(self._first_value(place) != COMPUTED and self.value(place) == COMPUTED)
+        has_failed = self._first_value(place) == COMPUTED
+        return not has_failed and bool(self.value(place) == COMPUTED)
 
     def recorded(self) -> dict[str, Any]:
         """Return the values for the registry.
@@ -192,6 +195,7 @@ class Defaults:
         return all(isinstance(item, str) for item in items) and not self._files.spells_out(items)
 
     def _first_value(self, place: str) -> Any:
+        """The tree from a factory's first call, or COMPUTED if that has raised or its value has no JSON."""
         if place not in self._called_once:
             self._called_once[place] = self._call(place)
         return self._called_once[place]
@@ -261,9 +265,10 @@ class Defaults:
             return not (self._files.mentions(text) or self._files.mentions(text.replace("-", "")))
         if not self._may_be_from_clock(text):
             return False
-        # Yesterday and tomorrow are today in some time zone. A later time may be a deadline from the settings, unless
-        # it has microseconds, as `datetime.now() + timedelta(days=30)` has.
-        return (date.fromisoformat(text[:10]) - date.today()).days <= 1 or _MICROSECONDS.search(text) is not None
+        # The date is between yesterday and a year ahead. Up to tomorrow, it is today in some time zone. A later time
+        # may be a deadline from the settings, unless it has microseconds, as `datetime.now() + timedelta(days=30)` has.
+        days_ahead = (date.fromisoformat(text[:10]) - date.today()).days
+        return days_ahead <= 1 or _MICROSECONDS.search(text) is not None
 
 
 def class_of(annotation: Any) -> Any:

@@ -6,17 +6,13 @@ old class read what the new one writes, as it must during a deploy and after a r
 
 Only types count here. compatibility.py adds defaults, enums and validators, and says which rows confirm a finding.
 
-A shape (quorate/replicated/encoding/shapes.py) has a `Type` for each field, and a `RecordShape` for each record.
-`Type.kind` is a name such as "Table", "int" or "record", `of` has the inner types, and `options()` gives the members of
-a union. An enum is a union of "member" types. A record's *tags* are its fields with only one possible value, and it has
-`positions` if it is stored as an array. `Shape.holders(path)` names the records that have a path's last field.
-
-A *path* such as "users.home.city" leads from a field of the class to a field in its rows. A field that the class no
-longer declares is *removed*, and its values stay stored. If the class lists its path in `dropped=`, the field is
+A *shape* has the stored names and types of a class (quorate/replicated/encoding/shapes.py). A *path* such as
+"users.home.city" leads from a field of the class to a field of a *record*, such as a dataclass. A field that the class
+no longer declares is *removed*, and its values stay stored. If the class lists its path in `dropped=`, the field is
 *dropped*, and each row loses it when it is next written.
 
 This file also defines `SchemaFinding`, which all checks report, and `Place`, by which compatibility.py pairs the fields
-of two versions. The rest gives advice, such as the likely new name of a field that is gone.
+of two versions.
 """
 
 from __future__ import annotations
@@ -180,7 +176,7 @@ def removed_paths(old: Shape, new: Shape) -> list[str]:
 
 def declares(shape: Shape, path: str) -> bool:
     """Whether a class has a field at a path."""
-    key = path.rpartition(".")[2]
+    key = path.rpartition(".")[2]  # `holders` names the records in which the path ends.
     return path in shape.fields or any(key in shape.records[record].fields for record in shape.holders(path))
 
 
@@ -203,7 +199,7 @@ def _paired_records(old: Shape, new: Shape, field: str) -> dict[tuple[str, str],
     """
     if field not in old.fields or old.fields[field].kind != new.fields[field].kind:
         return {}
-    check = _ReadCheck(old, new, field, Harm.UNREADABLE)
+    check = _ReadCheck(writer=old, reader=new, field=field, harm=Harm.UNREADABLE)
     for _ in check.findings():  # The check pairs the records as it goes, and we need only those pairs.
         pass
     return check.seen
@@ -218,20 +214,27 @@ def misspelled_drops(old: Shape, new: Shape, removed: list[str]) -> Iterator[Sch
     """
     for path in sorted({*new.dropped} - {*old.dropped}):
         outer, dot, name = path.rpartition(".")
-        holders = old.holders(path)
-        # `known` gets the names that the user may have meant: the old fields of that record, or else of the class.
-        known = {field for holder in holders for field in old.records[holder].fields} if outer else {*old.fields}
-        # The fields that the same record had earlier count too, even if another path leads to the record.
-        for other in (*removed, *old.dropped):
-            if other.rpartition(".")[0] == outer or {*holders} & {*old.holders(other)}:
-                known.add(other.rpartition(".")[2])
+        known = _names_beside(path, old, removed)
         candidates = [field for field in known if outer + dot + field not in new.dropped]
         if name not in known and (close := get_close_matches(name, candidates, 1, cutoff=0.75)):
             advice = f'did you mean "{outer}{dot}{close[0]}"?'
             yield SchemaFinding(path, Harm.MISSPELLED, "the file has never had this field", advice)
 
 
+def _names_beside(path: str, old: Shape, removed: list[str]) -> set[str]:
+    """The names of all fields that the record at the end of a path has had, or the class if the path has no dot."""
+    outer, holders = path.rpartition(".")[0], old.holders(path)
+    names = {field for holder in holders for field in old.records[holder].fields} if outer else {*old.fields}
+    for gone in (*removed, *old.dropped):
+        gone_outer, _, gone_name = gone.rpartition(".")
+        # Another path may lead to the same record.
+        if gone_outer == outer or {*holders} & {*old.holders(gone)}:
+            names.add(gone_name)
+    return names
+
+
 def _field_changes(old: Shape, new: Shape, name: str) -> Iterator[SchemaFinding]:
+    """The harms to a field of the class that both shapes have. A table's `of[0]` is the type of its keys."""
     before, after = old.fields[name], new.fields[name]
     # "value" is the kind of a plain field. It may become a counter or the reverse, since both are stored as one number.
     if before.kind != after.kind and {before.kind, after.kind} != {"value", "Counter"}:
@@ -239,8 +242,8 @@ def _field_changes(old: Shape, new: Shape, name: str) -> Iterator[SchemaFinding]
     elif before.kind == "Table" and _key_form(before.of[0]) != _key_form(after.of[0]):
         yield SchemaFinding(name, Harm.HIDES, f"its key {before.of[0]} became {after.of[0]}", MIGRATE)
     else:
-        for reading in (_ReadCheck(old, new, name, Harm.UNREADABLE), _ReadCheck(new, old, name, Harm.ROLLBACK)):
-            yield from reading.findings()
+        yield from _ReadCheck(writer=old, reader=new, field=name, harm=Harm.UNREADABLE).findings()
+        yield from _ReadCheck(writer=new, reader=old, field=name, harm=Harm.ROLLBACK).findings()
 
 
 def _key_form(key: Type) -> object:
@@ -264,6 +267,9 @@ class _ReadCheck:
 
     The check walks both types side by side. `_values` pairs each member of the written type with a member of the
     reading type that `_can_read` it, and reports a `_misfit` if there is none. `_parts` then goes one level down.
+
+    A type's `kind` is a name such as "int" or "record", `of` has its inner types, and `options()` gives the members of
+    a union. An enum is a union of "member" types. A record has `positions` if it is stored as an array.
 
     harm: UNREADABLE for an upgrade, in which the old class is the writer, or ROLLBACK if the new class is the writer.
     """
@@ -311,7 +317,7 @@ class _ReadCheck:
         """Make the finding for one member of an enum, or one record of a union, that only the writer has."""
         what = f"the member {option}"
         if option.kind == "record":
-            # A shape has no names of classes, so we name the record by its tags, or else by its fields.
+            # A shape has no names of classes, so we name the record by its constant values, or else by its fields.
             record = self._writer.records[option.name]
             form = "record" if record.positions is None else "array"
             what = f"the {form} of {', '.join(sorted(record.tags().values() or record.fields))}"
@@ -338,7 +344,8 @@ class _ReadCheck:
             # A dict can read a record that is stored as an object, and a list one that is stored as an array.
             if read.kind != "record":
                 return read.kind == ("dict" if record.positions is None else "list")
-            # Another record can read it if no tag contradicts, and both are objects or both are arrays.
+            # Another record can read it if both are objects or both are arrays, and no *tag* contradicts. A tag is a
+            # field with only one possible value.
             other = self._reader.records[read.name]
             has_its_tags = all(other.tags().get(name, tag) == tag for name, tag in record.tags().items())
             return has_its_tags and (record.positions is None) == (other.positions is None)
@@ -383,18 +390,8 @@ class _ReadCheck:
     def _records(self, written: RecordShape, reader: str, path: str) -> Iterator[SchemaFinding]:
         """Compare a written record with the one named `reader`: its positions, its fields, and the required ones."""
         read = self._reader.records[reader]
-        # In an array, a field that has moved would silently get the value of another.
-        for position, name in enumerate(written.positions or ()):
-            # This is the field's position in the reader, or the name itself if the reader has no such field.
-            place = read.place_of(name)
-            if self._is_upgrade and place not in (name, str(position)):
-                change = f"{name} has moved to position {place}"
-                yield SchemaFinding(
-                    f"{path}.{position}",
-                    Harm.HIDES,
-                    change,
-                    "keep the order of the fields, because this record is stored as an array",
-                )
+        if self._is_upgrade:
+            yield from _moved_fields(written, read, path)
         for name, kind in sorted(written.fields.items()):
             if name in read.fields:
                 yield from self._values(kind, read.fields[name], f"{path}.{name}")
@@ -438,6 +435,16 @@ class _ReadCheck:
         if new_name := likely_new_name(name, written, read):
             advice = f'if you renamed it, add stored_as={{"{outer}.{new_name}": "{name}"}}; {advice}'
         yield SchemaFinding(path, harm, "the field is gone, and its values stay stored", advice, is_removal=True)
+
+
+def _moved_fields(old: RecordShape, new: RecordShape, path: str) -> Iterator[SchemaFinding]:
+    """Yield a finding for each field that has moved within an array, because it would silently get another's value."""
+    for position, name in enumerate(old.positions or ()):
+        new_position = new.place_of(name)  # This returns the name itself if the new record has no such field.
+        if new_position not in (name, str(position)):
+            change = f"{name} has moved to position {new_position}"
+            advice = "keep the order of the fields, because this record is stored as an array"
+            yield SchemaFinding(f"{path}.{position}", Harm.HIDES, change, advice)
 
 
 def likely_new_name(name: str, old: RecordShape, new: RecordShape) -> str | None:

@@ -3,27 +3,21 @@
 Take `while (code := uuid4()) in self.coupons`. To fetch that key does not help, because the method then runs again and
 generates another. So the run is told that the key is absent, without asking anybody. Such an assumption is a *guess*.
 
-The client has to learn which keys are generated. A *place* is a line of the method that tests for keys of one table. It
-earns its `Confidence` when two runs of one call have read the same, and have then asked there for different keys, of
-which the first was absent.
-
-A new value of a unique index is guessed to be free from the start, so that assigning it needs no lookup. If such a
-guess has lately been wrong, the run still guesses, but fetches all those lookups together at its end (`check_free`).
-
-No caller ever sees the result of a wrong guess. A commit validates the guesses of the runs in it, and a run that writes
-nothing is held back until a fetch has confirmed them (`RunHistory.confirm`).
-
-The *working set* has the rows that the client has fetched (working_set.py), and a run is stopped when it needs any
-other. The working set `knows` a key that has been fetched, and the key `exists` if that fetch has found a row. The
-example goes like this:
+The client has to learn which keys are generated, and does so for each *place*, which is a line of the method that tests
+for keys of one table:
 
 1. The first run asks for a key, and `is_confident` declines to guess. The run is stopped, and the key is fetched.
 2. The second run *retraces* the first, which means that it reads the same up to that place. Yet it asks for another
-   key, and the fetched one was absent. So the place earns its confidence, and `assume_absent` makes the guess.
+   key, and the fetched one was absent. So the place earns its `Confidence`, and `assume_absent` makes the guess.
 3. The commit checks the guess. Later calls guess in their first run, because the method's profile keeps the confidence.
 
-Each run has a `Speculation`, and each call has a `RunHistory` that links its runs. A run has `saw_pending` if it has
-read what an earlier call of its batch has written, and it then depends on the batch's commit.
+No caller ever sees the result of a wrong guess. A run that needs no commit is held back until a fetch has confirmed its
+guesses (`RunHistory.confirm`).
+
+There is a second kind of guess. A new value of a unique index is taken to be free from the start, so that assigning it
+needs no lookup (`takes_as_free`).
+
+Each run has a `Speculation`, and each call has a `RunHistory` that links its runs.
 """
 
 from __future__ import annotations
@@ -82,7 +76,9 @@ def _confidence_of(_index_key: str) -> Confidence:
 class Speculation:
     """The guesses of one run, and what prefetching keeps from run to run.
 
-    earlier: the speculation of the call's previous run. is_allowed: False if the call has given up guessing.
+    working_set: what the client has fetched. It `knows` a fetched key, which `exists` if the fetch has found a row.
+    earlier: the speculation of the call's previous run.
+    is_allowed: False if the call has given up guessing.
     """
 
     # Most runs never set these fields, so they begin as attributes of the class.
@@ -123,15 +119,18 @@ class Speculation:
     def retraces(self, run: Transaction) -> bool:
         """Whether the run has read just what the call's last run had read when that was stopped."""
         earlier = self._earlier_past
+        if earlier is None:
+            return False
+        earlier_values, _, _ = earlier
         # The number of values is compared first, because that is much cheaper than `past_of`.
-        return earlier is not None and len(earlier[0]) == len(run.read) and earlier == self.past_of(run)
+        return len(earlier_values) == len(run.read) and earlier == self.past_of(run)
 
     def past_of(self, run: Transaction) -> _Past | None:
         """What a run has read, to compare with the next run; None if it depends on other calls of the batch."""
         ranges = [*run.read_spans, *run.counted]
         if run.indexes:
             ranges += [span[:2] for reads in run.indexes.values() for span in reads.spans + reads.counts]
-        if run.saw_pending:
+        if run.saw_pending:  # It has read what an earlier call of its batch has written.
             return None
         return [*run.read.values()], ranges, self.revision if ranges else None
 
@@ -141,13 +140,14 @@ class Speculation:
         This is also where a place earns its confidence, by a comparison with the call's previous run.
         """
         working_set = self.working_set
-        # Suppose that the last run was stopped at this place, and that its keys were fetched. If this run has read the
-        # same up to here and yet asks for other keys, the place generates them. The fetched ones show whether such keys
-        # tend to exist.
-        if confidence.proofs_needed and self._earlier_declined and self._earlier_declined[0] is confidence:
-            fetched = self._earlier_declined[1]
-            if all(map(working_set.knows, fetched)) and self.retraces(run):
-                if any(map(working_set.exists, fetched)):
+        if confidence.proofs_needed and self._earlier_declined:
+            # Suppose that the last run was stopped at this place, and that its keys were fetched. If this run has read
+            # the same up to here and yet lacks keys again, the place generates them. The fetched ones show whether such
+            # keys tend to exist.
+            earlier_confidence, earlier_keys = self._earlier_declined
+            is_same_place = earlier_confidence is confidence
+            if is_same_place and all(map(working_set.knows, earlier_keys)) and self.retraces(run):
+                if any(map(working_set.exists, earlier_keys)):
                     confidence.lose()
                 else:
                     confidence.proofs_needed -= 1
@@ -164,7 +164,10 @@ class Speculation:
         run.read.update(dict.fromkeys(keys))  # They count as read with the value None, which the commit checks.
 
     def takes_as_free(self, index: StoredIndex, lookup: PageRequest) -> bool:
-        """Whether to guess that the lookup of a unique value finds no row."""
+        """Guess that the lookup of a unique value finds no row, or return False if the caller has to look it up.
+
+        We guess even if such a guess has lately been wrong. `check_free` then fetches all of them with one request.
+        """
         working_set, confidence = self.working_set, _confidence_of(index.key)
         if lookup in self.shown:
             return True
@@ -178,7 +181,6 @@ class Speculation:
             elif confidence.proofs_needed:
                 confidence.proofs_needed -= 1
             return False
-        # Even without confidence we guess for now, so that `check_free` can fetch all such values in one request.
         working_set.indexes[index.key] = index  # The fetch or the commit that checks the guess will need the index.
         working_set.guessed.add(lookup)
         self.shown[lookup] = confidence
@@ -252,7 +254,7 @@ class RunHistory(Struct):
         # `is_refuted` comes first, because it must take the confidence from a wrong guess even if no run is held.
         if last.is_refuted() or held is None or last.working_set is not working_set:
             return None
-        run = held[0]
+        run, _value, _error = held
         # No guess has proved wrong. But the run's other reads may be outdated if the fetch has moved the working set to
         # another revision, or if the batch has begun anew. That does not matter if the run has read nothing else.
         has_only_guessed = len(run.read) == len(last.shown) and not (run.read_spans or run.counted or run.indexes)
@@ -292,7 +294,8 @@ class RunHistory(Struct):
         speculation = run.speculation
         if speculation is None or not speculation.shown:
             return True
-        if run.writes or run.saw_pending:  # It goes into the commit, which validates its guesses.
+        # A run goes into the commit if it writes, or has read a write of its batch. The commit validates its guesses.
+        if run.writes or run.saw_pending:
             return True
         working_set = speculation.working_set
         doubtful = [key for key in speculation.shown if not working_set.knows(key) or working_set.exists(key)]

@@ -7,9 +7,7 @@ There are two kinds of handlers, and the consumer (consumers.py) uses one method
   items are *chained*, which lets them share one commit.
 
 Either way, the handler runs in the context from `job.new_context()`, where its commands take effect only while the job
-still has its claim. The `executor` runs it on a thread or on a loop, and returns a pair of its value and its error. A
-command runs where a call of it would: on the loop of a Client, or on a thread with a SyncClient. `call_as_request` and
-`await_as_request` drop Django's dead database connections around a function, if the program uses Django.
+still has its claim. The `executor` runs it on a thread or on a loop, and returns a pair of its value and its error.
 """
 
 from __future__ import annotations
@@ -62,28 +60,34 @@ class JobHandler:
             inner, self._args, self._kwargs = function.func, function.args, function.keywords
         if getattr(inner, "__func__", None) is BoundMethod.aio:  # `site.send.aio` counts as `site.send`.
             inner = inner.__self__  # type: ignore[attr-defined]
-        self._command = inner if isinstance(inner, BoundMethod) else None
+        self._object_command = inner if isinstance(inner, BoundMethod) else None
         """A command of an object, as in `site.send`."""
-        self._method = inner if instance_of and isinstance(inner, Command) and not self._args else None
+        self._class_command = inner if instance_of and isinstance(inner, Command) and not self._args else None
         """A command of the class, as in `Desk.fire`, which runs on the job's own instance."""
-        self.is_command = self._command is not None or self._method is not None
+        self.is_command = self._object_command is not None or self._class_command is not None
         self.command_s = inf
         """How long the command has lately run for one item, without its requests."""
         self._is_async = inspect.iscoroutinefunction(function)
         if isinstance(inner, BoundQuery | Query):
             raise TypeError(f"consume takes a function or a @command as its handler, but {inner!r} is a query")
-        # From here on, `function` is only for checking the signature. For a command, it is the undecorated method.
-        if self._command is not None:
-            backend, method = parts_of(self._command)
-            if backend.client is not client:
+        _check_function(self._plain_function(), takes_instance=instance_of is not None)
+
+    def _plain_function(self) -> Callable[..., object]:
+        """The function whose signature has to fit the item. For a command, that is the undecorated method.
+
+        Raises TypeError if the command's object has another client than the queue.
+        """
+        if self._object_command is not None:
+            backend, method = parts_of(self._object_command)
+            if backend.client is not self._client:
                 raise TypeError(
-                    f"{inner!r} cannot commit together with its queue, because they use different clients. Bind both "
-                    "objects to the same client"
+                    f"{self._object_command!r} cannot commit together with its queue, because they use different "
+                    "clients. Bind both objects to the same client"
                 )
-            function = partial(method, None, *self._args, **self._kwargs)  # None stands in for `self`.
-        elif self._method is not None:
-            function = partial(self._method.function, **self._kwargs)
-        _check_function(function, takes_instance=instance_of is not None)
+            return partial(method, None, *self._args, **self._kwargs)  # None stands in for `self`.
+        if self._class_command is not None:
+            return partial(self._class_command.function, **self._kwargs)
+        return self._function
 
     def _arguments(self, job: ClaimedJob) -> tuple[Any, ...]:
         return (self._instance_of(job.queue), job.item) if self._instance_of else (job.item,)
@@ -91,15 +95,18 @@ class JobHandler:
     def _command_for(self, job: ClaimedJob) -> tuple[BoundMethod[..., Any], tuple[Any, ...]]:
         """The command that handles a job, and its arguments."""
         arguments = self._arguments(job)
-        if self._method is not None:
-            return BoundMethod(self._method, arguments[0]), arguments[1:]
-        assert self._command is not None
-        return self._command, (*self._args, *arguments)
+        if self._class_command is not None:
+            instance, item = arguments
+            return BoundMethod(self._class_command, instance), (item,)
+        assert self._object_command is not None
+        return self._object_command, (*self._args, *arguments)
 
     async def call(
         self, executor: HandlerExecutor, job: ClaimedJob, go_on: Callable[[], ClaimedJob | None]
     ) -> BaseException | None:
         """Call the function or the coroutine for a job, and return the error that it has raised, or None.
+
+        `call_as_request` and `await_as_request` drop Django's dead database connections, if the program uses Django.
 
         go_on: After a plain function has succeeded, its thread calls this, and also runs the job that it returns, if
             any. That saves a trip to the loop, which costs more than a quick job. The error is then the last job's.
@@ -168,16 +175,19 @@ class JobHandler:
             assert isinstance(invocation, Invocation)
             return replace(invocation, run=partial(run, job, invocation))
 
-        backend, _ = parts_of(self._command_for(jobs[0])[0])
-        call, context = call_for(jobs[0]), jobs[0].new_context()
+        first = jobs[0]
+        command, _ = self._command_for(first)
+        backend, _ = parts_of(command)
+        call, context = call_for(first), first.new_context()
         # Each further call brings its job's guard, so that it takes effect only while that job has its claim.
         call.chained = [(call_for(job), job.guard) for job in jobs[1:]]
         while True:
+            # The command runs where the program's own call of it would: on a thread, or on the loop of a Client.
             if isinstance(self._client, SyncClient):
-                outcome, error = await executor.on_thread(jobs[0], context, partial(backend.run, call))
+                outcome, error = await executor.on_thread(first, context, partial(backend.run, call))
             else:
                 outcome, error = await executor.on_loop(
-                    jobs[0], context, partial(backend.run_async, call), is_cancellable=False
+                    first, context, partial(backend.run_async, call), is_cancellable=False
                 )
             if error is None:
                 pending: PendingWrites = outcome.transaction.pending

@@ -9,26 +9,11 @@ A consumer stops when one of these sets its event `asked`:
   it kills the process. There is no hook for this. `until_stop` polls for the announcement, and sets the event shortly
   before the kill. But if any consumer stops during the grace period, all others stop with it (`_check_grace`).
 
-The module knows all consumers of the process, since they share the time that the process has left. A `ConsumerStop`
-goes through these phases:
+The consumer waits for that event in `until_asked`, and then for its jobs, for as long as `left_s` allows. The program's
+`stop` waits for the future `released`. Normally that is done when the consumer's task has `ended`. But a plain function
+cannot be interrupted, so if one runs on, the program is released first.
 
-1. The consumer runs, and waits in `until_asked`. If `run` begins to stop, that only sets `is_announced`.
-2. The stop is asked for. `until_asked` starts the clock, and finds out whether the worker `is_recycled`. If a close has
-   asked, `is_closing` is set, and perhaps `is_hurried`.
-3. The consumer `is_waiting` for its jobs, for as long as `left_s` allows.
-4. The future `released` is done, so the program's `stop` returns.
-5. The future `ended` is done, because the consumer's task has ended. Normally that is what releases the program. But a
-   plain function cannot be interrupted, so if one runs on, the program is released first.
-
-Unless the program has passed `stop_s`, the jobs get:
-
-- the rest of the grace period if `run` is stopping, apart from a reserve for giving items back
-- RECYCLED_S in a worker that its web server *recycles*, because the worker has served its limit of requests
-- STOP_S otherwise
-
-A program stops nested consumers one after another, and their times must not add up. So a consumer whose stop ends tells
-the others when that stop began and ended (`release` sets their `_previous`). If another stop follows at once, it counts
-its time from the same beginning (`until_asked`).
+The module knows all consumers of the process, since they share the time that the process has left.
 """
 
 from __future__ import annotations
@@ -58,12 +43,14 @@ from transport.system.threads import before_pools_end
 STOP_S: Final = 8.0
 """How long jobs go on if no grace period is known. It is below the 10 s after which `docker stop` kills."""
 RECYCLED_S: Final = 2.0
-"""How long jobs go on in a worker that is recycled. It is short, because the next worker starts only afterwards."""
+"""How long jobs go on in a worker that its web server *recycles*, because it has served its limit of requests. It is
+short, because the next worker starts only afterwards."""
 _RESERVE_S: Final = 2.0
 """Jobs end so long before the kill, but this *reserve* is at most a third of the remaining time. Its first half is for
 giving items back, and its second half is for the program to end."""
 _IN_A_ROW_S: Final = 0.25
-"""A stop that follows another so soon, as in nested blocks, has only the rest of that one's time."""
+"""A program stops nested consumers one after another, and their times must not add up. So a stop that begins this soon
+after another has ended counts its time from the beginning of that one."""
 
 _stops: dict[ConsumerStop, None] = {}
 """The stops of all consumers that have not ended, as an ordered set. A forked child inherits its parent's."""
@@ -109,13 +96,18 @@ class ConsumerStop:
         self._asked, self._stop_s = asked, stop_s
         self._made_at, self._began_at = monotonic(), inf
         """When the consumer was started, and when its jobs' time began to run, which is inf before its stop."""
-        self._previous = -inf, -inf
-        """When the latest stop of another consumer began and ended."""
+        self._previous_stop = -inf, -inf
+        """When the latest stop of another consumer began and ended. That consumer's `release` sets it."""
         self._killed_at, self._reserve_s = inf, 0.0
-        """When `run` will kill the process, and how long before that the jobs end.
+        """When `run` will kill the process, and how long before that the jobs end."""
 
-        `_killed_at` stays inf even after `is_announced`, until some consumer stops and calls `_check_grace`.
+    @property
+    def _is_in_grace_period(self) -> bool:
+        """Whether the consumer stops under a `run` that is stopping too.
+
+        Unlike `is_announced`, this stays false until some consumer stops and calls `_check_grace`.
         """
+        return self._killed_at < inf
 
     def register(self, ended: Future[None]) -> None:
         """Install the hooks that stop the consumer with its client and its process. Call it in the program's thread."""
@@ -145,19 +137,19 @@ class ConsumerStop:
     async def until_asked(self) -> None:
         """Wait for the stop, and start its clock."""
         await until_stop(self._asked, self._announce)
-        previous_began_at, previous_ended_at = self._previous
+        previous_began_at, previous_ended_at = self._previous_stop
         now = monotonic()
         is_in_a_row = now < previous_ended_at + _IN_A_ROW_S
         self._began_at = previous_began_at if is_in_a_row else now
         self._check_grace()
         # If `run` is stopping, no worker will follow this one, so it does not count as recycled.
-        self.is_recycled = self._killed_at == inf and _has_served_its_requests()
+        self.is_recycled = not self._is_in_grace_period and _has_served_its_requests()
 
     def _announce(self) -> None:
         self.is_announced = True
 
     def release(self, error: BaseException | None = None) -> None:
-        """Let `consume.stop` return, or raise this error."""
+        """Let `consume.stop` return, or raise this error. Tell the other consumers when this stop began and ended."""
         if self.released.done():
             return
         times = self._began_at, monotonic()
@@ -166,7 +158,7 @@ class ConsumerStop:
             # A consumer that was started during this stop is not nested with this one, so it keeps its full time.
             was_running = other._made_at <= self._began_at
             if was_running and has_begun:
-                other._previous = times
+                other._previous_stop = times
         with suppress(InvalidStateError):  # it has just been cancelled
             if error:
                 self.released.set_exception(error)
@@ -183,9 +175,10 @@ class ConsumerStop:
             return 0
         if self._stop_s is not None:
             stop_s = self._stop_s
-        elif self._killed_at < inf:
-            stop_s = inf  # Only the grace period limits them.
-        elif self.is_recycled and not has_last_attempt:  # In a recycled worker, an unfinished job counts as failed.
+        elif self._is_in_grace_period:
+            stop_s = inf  # The jobs get the rest of that period, apart from the reserve.
+        elif self.is_recycled and not has_last_attempt:
+            # In a recycled worker, an unfinished job counts as failed. So we do not hurry an item's last attempt.
             stop_s = RECYCLED_S
         else:
             stop_s = STOP_S
@@ -201,7 +194,7 @@ class ConsumerStop:
     def ends_process(self) -> bool:
         """Whether the process is known to be ending."""
         self._check_grace()
-        return is_exiting() or self.is_recycled or self._killed_at < inf
+        return is_exiting() or self.is_recycled or self._is_in_grace_period
 
     def is_last_call(self) -> bool:
         """Whether this is the consumer's last chance to give its items back.
@@ -215,7 +208,7 @@ class ConsumerStop:
 
     def _check_grace(self) -> None:
         """Find out whether `run` has begun to stop. If so, all consumers of the process stop now."""
-        if self._killed_at < inf:
+        if self._is_in_grace_period:
             return
         left_s = grace_left_s()
         if left_s is None:

@@ -3,15 +3,12 @@
 Each schedule has a *record*, with its last due time, or else its first start, in seconds since 1970. Each item also has
 a *last run* (`LastRun`), whichever schedule has appended it. Their keys are:
 
-    replicated/NAME/INSTANCE/~schedule/QUEUE/DIGEST         the record
-    replicated/NAME/INSTANCE/~schedule/QUEUE/DIGEST.last    the last run
+    replicated/NAME/INSTANCE/~schedule/QUEUE/DIGEST         the record, by the item with its `cron` and `tz`
+    replicated/NAME/INSTANCE/~schedule/QUEUE/DIGEST.last    the last run, by the item alone
 
 Take a daily job at 03:00, whose record has yesterday's 03:00. From 03:00 today, `Timetable.plan` returns a commit that
 appends the item, and sets the record to today's 03:00. That commit is valid only if both keys are unchanged, so only
 one process succeeds.
-
-The first digest is of the item with its `cron` and `tz`, and the second of the item alone. Both are stored formats,
-because releases that differed in them would each append during a deploy.
 
 Two processes can disagree on when an item is due: a release has moved the job, or the hosts have different rules for a
 time zone. They would then both append in one *period*, which is the time from one due time to the next. So a schedule
@@ -97,9 +94,9 @@ class LastRun(msgspec.Struct, frozen=True):
         # A schedule that the run lists as its sibling has not been moved, and so cannot have taken the run over.
         return any(distance_s(sibling) < own_s for sibling in siblings if sibling.text not in self.siblings)
 
-    def has_followed(self, cron: Cron, recorded_s: int | None) -> bool:
+    def has_followed(self, cron: Cron, recorded_s: int) -> bool:
         """Whether another schedule has made this run, later than the time `recorded_s` in the record of `cron`."""
-        return self.cron != cron.text and recorded_s is not None and recorded_s < self.due_s
+        return self.cron != cron.text and recorded_s < self.due_s
 
     def next_due(self, cron: Cron) -> int:
         """The earliest time at which `cron` may append the item after this run.
@@ -140,6 +137,7 @@ class Timetable:
             )
         instance, field, _ = queue.rsplit("/", 2)  # `queue` is "replicated/NAME/INSTANCE/QUEUE/".
         identity, folder = _identity(codec, self._item), f"{instance}/{SCHEDULES}{field}/"
+        # These digests are stored formats, because releases that differed in them would each append during a deploy.
         self.key = folder + sha256(cron.text.encode() + b"\n" + identity).hexdigest()[:32]
         self.last_run_key = f"{folder}{sha256(identity).hexdigest()[:32]}.last"
         check_key(self.last_run_key)
@@ -177,69 +175,76 @@ class Timetable:
         siblings: The other schedules of the item in this process.
         """
         (record, _), (stored_run, _) = fetched.rows
-        previous = self._previous(stored_run, now_s, siblings)
-        last_s, is_outdated = self._last_handled(record, previous, now_s)
-        due_s = self.cron.last_between(last_s, now_s)
+        last_run = self._relevant_run(stored_run, now_s, siblings)
+        is_first_plan = not self.idle.start
+        seen_s = min(self.idle.start or now_s, now_s)
+        self.idle = range(seen_s, seen_s)  # It stays empty until we find that no commit is needed.
+        handled_s, is_outdated = self._handled_until(record, last_run, seen_s, now_s, is_first_plan=is_first_plan)
+        due_s = self.cron.last_between(handled_s, now_s)
         self.skipped = ""
         if due_s is None and record is not None and not is_outdated:
-            self.idle = range(now_s, self.cron.next_after(max(last_s, now_s)))
+            self.idle = range(now_s, self.cron.next_after(max(handled_s, now_s)))
             return None
 
         # A skipped time is recorded too, so that no other process makes it up later.
-        writes: dict[str, Write] = {self.key: b"%d" % (due_s or last_s)}
+        writes: dict[str, Write] = {self.key: b"%d" % (due_s or handled_s)}
         if due_s:
-            not_before_s = previous.next_due(self.cron) if previous else 0
-            # A time that is skipped only for being late still counts as this period's run.
-            if due_s >= not_before_s:
+            not_before_s = last_run.next_due(self.cron) if last_run else 0
+            is_new_period = due_s >= not_before_s
+            if is_new_period:  # This time becomes the period's run, even if it is skipped for being late.
                 sibling_texts = frozenset(sibling.text for sibling in siblings)
-                run = LastRun(due_s, self.cron.next_after(due_s), self.cron.text, sibling_texts)
+                run = LastRun(due_s, next_s=self.cron.next_after(due_s), cron=self.cron.text, siblings=sibling_texts)
                 writes[self.last_run_key] = _sorted_json(run)
             self.skipped = self._why_skipped(due_s, not_before_s, now_s)
         read = {self.key: record, self.last_run_key: stored_run}
+        return self._commit(fetched.revision, read, writes, appends_item=bool(due_s) and not self.skipped)
+
+    def _commit(
+        self, revision: int, read: dict[str, bytes | None], writes: dict[str, Write], *, appends_item: bool
+    ) -> Commit:
+        """A commit that is valid only if the keys in `read` are still as they were at `revision`."""
         kind = KeyedCommit if self._locator else Commit
         commit = kind(
-            fetched.revision,
+            revision,
             present=[key for key, value in read.items() if value is not None],
             absent=[key for key, value in read.items() if value is None],
             writes=writes,
-            appends=[(self.queue, self._item)] if due_s and not self.skipped else [],
+            appends=[(self.queue, self._item)] if appends_item else [],
         )
-        if isinstance(commit, KeyedCommit) and commit.appends:
+        if isinstance(commit, KeyedCommit) and appends_item:
             # Have the store replace the waiting job that has the schedule's `key`. The 0 is a position in `appends`.
             commit.jobs[self._locator] = 0
         return commit
 
-    def _last_handled(self, record: bytes | None, previous: LastRun | None, now_s: int) -> tuple[int, bool]:
+    def _handled_until(
+        self, record: bytes | None, last_run: LastRun | None, seen_s: int, now_s: int, *, is_first_plan: bool
+    ) -> tuple[int, bool]:
         """The time up to which nothing is due any more, and whether the record must be rewritten even if nothing is.
 
-        - Normally that is the time in the record.
-        - If a rollback has brought the schedule back, its record is outdated, and it begins now. The exception is that
-          a run has been missed, which the old record then lets it make up.
-        - If there is no record and a run has been missed, it is just before the due time that replaces that run.
-        - Otherwise, without a usable record, it is the time at which this process has last looked, or now.
+        Normally that is the time in the record.
 
-        previous: The item's last run. A run has been missed if the next one that it planned is in the past.
+        seen_s: When this process has last looked, or now if it never has. That stands in for a record that was deleted,
+            or that a full store has refused.
         """
-        is_first_plan = not self.idle.start
-        # What this process has seen stands in for a record that was deleted, or that a full store has refused.
-        seen_s = min(self.idle.start or now_s, now_s)
-        self.idle = range(seen_s, seen_s)  # It stays empty until `plan` finds that no commit is needed.
         recorded_s = None
         if record and record.isdigit() and int(record) <= now_s + SET_BACK_S:
             recorded_s = int(record)
-        has_missed_run = previous is not None and previous.next_s <= now_s
-        # After a rollback, the record is old only because another schedule has run the item meanwhile.
-        is_brought_back = is_first_plan and previous is not None and previous.has_followed(self.cron, recorded_s)
+        # The last run has planned a next one, which should have happened by now.
+        has_missed_run = last_run is not None and last_run.next_s <= now_s
 
-        if recorded_s is not None and (has_missed_run or not is_brought_back):
-            last_s = recorded_s
-        elif record is None and previous and has_missed_run:  # A new schedule makes up what the old one has missed.
-            last_s = min(seen_s, previous.planned(self.cron) - 1)
-        else:
-            last_s = seen_s
-        return last_s, is_brought_back and last_s != recorded_s
+        if recorded_s is not None:
+            # After a rollback, the record is old only because another schedule has run the item meanwhile. The schedule
+            # then begins now, unless it needs its old record to make up a missed run.
+            is_brought_back = is_first_plan and last_run is not None and last_run.has_followed(self.cron, recorded_s)
+            if is_brought_back and not has_missed_run:
+                return seen_s, seen_s != recorded_s
+            return recorded_s, False
+        if record is None and last_run and has_missed_run:
+            # A new schedule makes up what the old one has missed, so it begins just before the time that replaces it.
+            return min(seen_s, last_run.planned(self.cron) - 1), False
+        return seen_s, False
 
-    def _previous(self, stored_run: bytes | None, now_s: int, siblings: Collection[Cron]) -> LastRun | None:
+    def _relevant_run(self, stored_run: bytes | None, now_s: int, siblings: Collection[Cron]) -> LastRun | None:
         """The item's last run, or None if there is none, if a wrong clock has dated it, or if it is a sibling's."""
         run = _last_run_in(stored_run)
         if run is None or run.due_s > now_s + SET_BACK_S or run.is_of_another(self.cron, siblings):
@@ -247,6 +252,7 @@ class Timetable:
         return run
 
     def _why_skipped(self, due_s: int, not_before_s: int, now_s: int) -> str:
+        """For the log, why the item is not appended at this due time, or "" if it is."""
         run = f"the run of {datetime.fromtimestamp(due_s, UTC):%Y-%m-%d %H:%M:%S} UTC"
         if due_s < not_before_s:
             return (

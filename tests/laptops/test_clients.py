@@ -145,8 +145,8 @@ asyncio.run(main())
         assert printed.result() == "b\n"
 
 
-def test_a_child_that_is_forked_in_a_coroutine_runs_its_copy_of_the_loop(shared: Cluster) -> None:
-    """On macOS the loop's kqueue is gone in the child."""
+def test_a_child_that_is_forked_in_a_coroutine_has_a_client_of_its_own(shared: Cluster) -> None:
+    """On macOS the loop's kqueue is gone in the child. After `sys.exit`, asyncio would hang, also without Quorate."""
     source = """
 async def main():
     async with Client(*addresses, timeout_s=60) as client:
@@ -154,7 +154,7 @@ async def main():
         if not (child := os.fork()):
             with SyncClient(*addresses, timeout_s=60) as own:
                 own.kv.put(name, "child")
-            sys.exit(7)
+            os._exit(7)
         _, status = await asyncio.to_thread(os.waitpid, child, 0)
         print(os.waitstatus_to_exitcode(status), (await client.kv.get(name)).value)
 

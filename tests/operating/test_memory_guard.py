@@ -115,7 +115,8 @@ def test_a_majority_decides_and_a_full_store_goes_on_with_all_but_growth(cluster
         limit(cluster.add("--etcd", f"127.0.0.1:{cluster.port(index) + 2}"), 300).start()
     cluster.agree()
     leader, (follower, other) = cluster.leader(), cluster.followers()
-    assert burst(leader, 8) == 8
+    # The budget below is about 8 MiB, and grows with a server's own memory, so the data has to be well above it.
+    assert burst(leader, 14) == 14
     with SyncClient(follower.address, timeout_s=DEADLINE_S) as client:
         desk = Desk.on(client)
         desk.note(0)

@@ -353,7 +353,8 @@ class BackupReader:
                 raise self._damaged("it has two heads" if isinstance(block, Head) else "it mixes keys and chunks")
             yield block
         if (block.keys, block.bytes) != (self.keys, self.bytes):
-            raise self._damaged(f"it has {self.keys} keys, and {block.keys} were written")
+            found = f"it has {self.keys} keys of {self.bytes} bytes"
+            raise self._damaged(f"{found}, but {block.keys} keys of {block.bytes} bytes were written")
         if self._digest:
             trailer = self._digest.trailer()
             if self._take(len(trailer)) != trailer:

@@ -217,12 +217,29 @@ def test_a_validators_helper_counts_before_its_module_is_used(site, lazy):
     module = "helpers_" + uuid4().hex
 
     def deploy(longest):
-        (site.folder / f"{module}.py").write_text(f"def fits(name): return len(name) <= {longest}")
-        sys.modules.pop(module, None)
+        helper = f"from {module}_limits import LONGEST\ndef fits(name): return len(name) <= LONGEST"
+        (site.folder / f"{module}.py").write_text(helper)
+        (site.folder / f"{module}_limits.py").write_text(f"LONGEST = {longest}")
+        for name in module, f"{module}_limits":
+            sys.modules.pop(name, None)
         return site.deploy("def __post_init__(self): assert fits(self.name)", head=f"{lazy}from {module} import fits")
 
     deploy(100).do("app.rows[1] = Row('Ann')")
     assert [bool(deploy(longest).refusal) for longest in (2, 30)] == [True, False]
+
+
+@pytest.mark.parametrize("lazy", IMPORTING)
+def test_the_check_imports_nothing_and_knows_a_release_whatever_it_has_loaded(site, lazy):
+    """An import on the client's thread could deadlock, and a restart must not count as a new release."""
+    module = "helpers_" + uuid4().hex
+    (site.folder / f"{module}.py").write_text(f"from {module}_more import lowered")
+    (site.folder / f"{module}_more.py").write_text("def lowered(name): return name.lower()")
+    row, head = "def __post_init__(self): self.name = lowered(self.name)", f"{lazy}from {module} import lowered"
+    assert not site.deploy(row, head=head).refusal
+    assert (module in sys.modules) == (not lazy)
+    site.client.kv.put(f"replicated/{site.name}/default/rows/{1:020}", '{"name": "Ann"}')
+    import_module(module)
+    assert not site.deploy(row, head=head).refusal
 
 
 def test_a_validator_that_is_edited_together_with_python_counts(site, monkeypatch):

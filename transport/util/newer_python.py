@@ -6,10 +6,7 @@ On 3.14, each of the types is an empty tuple here, for which `isinstance` and `i
 from __future__ import annotations
 
 import builtins
-import sys
 import types
-from importlib.machinery import ModuleSpec, PathFinder
-from importlib.util import find_spec
 from typing import Any, Final
 
 from transport.util.interrupts import is_from_signal
@@ -30,23 +27,3 @@ def resolved(value: Any) -> Any:
         if is_from_signal(error):
             raise
         return None  # The library may be optional. If the program does use the name, it gets the error then.
-
-
-def unloaded_spec(name: str) -> ModuleSpec | None:
-    """Find a module that a lazy import has named but not loaded yet. This runs neither its code nor its package's."""
-    if name not in getattr(sys, "lazy_modules", ()):
-        return None
-    top, *parts = name.split(".")
-    try:
-        spec = find_spec(top)
-    except ValueError:  # The module is loaded and has no spec, like `__main__`, so it is no package either.
-        return None
-    for part in parts:
-        if spec is None or spec.submodule_search_locations is None:
-            return None
-        # The search needs only the last part of the name. With the whole name, it would look for a loaded package.
-        found = PathFinder.find_spec(part, [*spec.submodule_search_locations])
-        if found is not None:
-            found.name = f"{spec.name}.{part}"
-        spec = found
-    return spec

@@ -25,8 +25,8 @@ COMPUTED: Final = "<computed>"
 LONG_DIGEST: Final = 12
 """How many hex digits a digest has in the registry."""
 SHORT_DIGEST: Final = 4
-"""How many hex digits a digest has in files and messages, which more people can read. So many texts share a short
-digest that nobody can use it to confirm the guess of a password."""
+"""How many hex digits a digest has in files and messages, which more people can read. One text in 65,536 has a given
+short digest, so a search cannot single out a strong password. It could still pick a weak one from a short list."""
 
 _DIGEST: Final = re.compile("<digest ([0-9a-f]+)>")
 

@@ -19,13 +19,12 @@ from contextlib import suppress
 from datetime import date
 from functools import cached_property
 from hashlib import sha256
-from importlib.util import resolve_name
+from importlib.machinery import ModuleSpec, PathFinder
+from importlib.util import find_spec, resolve_name
 from pathlib import Path
 from types import ModuleType
 from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
-
-from transport.util.newer_python import unloaded_spec
 
 _DIGEST_CHARS: Final = 12
 _IMPORT: Final = re.compile(r"^(?:lazy )?(?:from ([\w.]+) )?import (\([^)]*\)|.*)", re.MULTILINE)
@@ -54,26 +53,27 @@ class SourceFiles:
     def __init__(self, classes: Iterable[type]) -> None:
         waiting = [cls.__module__ for cls in classes]
         own_packages = {name.partition(".")[0] for name in waiting}
-        digests: dict[str, bytes] = {}
+        digests, seen = set[bytes](), set[str]()
         self.own_modules: dict[str, ModuleType] = {}
         """The program's own modules by their names, as opposed to those of its libraries."""
         while waiting:
             name = waiting.pop()
             package = name.partition(".")[0]
             # An upgrade of Python or of Quorate is no release of the program.
-            if name in digests or package == "quorate" or package in sys.stdlib_module_names:
+            if name in seen or package == "quorate" or package in sys.stdlib_module_names:
                 continue
+            seen.add(name)
             module = sys.modules[name] if name in sys.modules else _unloaded_module(name)
             if not isinstance(module, ModuleType):  # `_imports_in` also lists names such as those of functions.
                 continue
             file = _file_of(module)
-            digests[name] = file.digest
+            digests.add(file.digest)
             # A module outside site-packages or dist-packages is the program's own, as is one in the package of one of
             # the classes. We follow only the imports of those. Of a library, only the imported file is in the digest.
             if package in own_packages or "-packages" not in _path_of(module):
                 self.own_modules[name] = module
                 waiting += file.imports
-        self.digest = sha256(b"".join(sorted(digests.values()))).hexdigest()[:_DIGEST_CHARS]
+        self.digest = sha256(b"".join(sorted(digests))).hexdigest()[:_DIGEST_CHARS]
         """Identifies the release. It has no names of modules, so it stays the same if a file is run as `__main__`."""
 
     def mentions(self, text: str) -> bool:
@@ -102,16 +102,31 @@ class SourceFiles:
 
 
 def _unloaded_module(name: str) -> ModuleType | None:
-    """An empty module with the file of one that is imported lazily, or None if the name is no such module.
+    """An empty module with the file of one that this process has not loaded, or None if there is no such module.
 
-    Its file has to be in the digest whether or not this process has used the module yet.
+    A lazy import loads its module only at the first use, and the digest must be the same before and after that.
     """
-    spec = unloaded_spec(name)
+    spec = _spec_of(name)
     if spec is None:
         return None
     module = ModuleType(name)
-    module.__file__, module.__package__ = spec.origin, spec.parent
+    module.__file__ = spec.origin if spec.has_location else None
+    module.__package__ = name if spec.submodule_search_locations is not None else name.rpartition(".")[0]
     return module
+
+
+def _spec_of(name: str) -> ModuleSpec | None:
+    """Find a module without running any code. `find_spec` would import the packages of a dotted name."""
+    package, _, last = name.rpartition(".")
+    if not package:
+        with suppress(ImportError, ValueError):  # It is no module's name, or a module that has no spec.
+            return find_spec(name)
+        return None
+    loaded = sys.modules.get(package)
+    parent = _globals_of(loaded).get("__spec__") if isinstance(loaded, ModuleType) else _spec_of(package)
+    if parent is None or parent.submodule_search_locations is None:
+        return None
+    return PathFinder.find_spec(last, [*parent.submodule_search_locations])
 
 
 def _globals_of(module: ModuleType) -> dict[str, Any]:

@@ -71,12 +71,13 @@ def imported_for_typing(module: str) -> dict[str, Any]:
     }
 
 
-def hints(one: Any) -> list[Any]:
+def hints(one: Any, owner: Any) -> list[Any]:
     """The evaluated annotations, without those of private fields."""
     try:
         found = typing.get_type_hints(one)
     except NameError:
-        found = typing.get_type_hints(one, localns=imported_for_typing(one.__module__))
+        parameters = {each.__name__: each for each in getattr(owner, "__type_params__", ())}
+        found = typing.get_type_hints(one, localns=imported_for_typing(one.__module__) | parameters)
     return [hint for name, hint in found.items() if not name.startswith("_")]
 
 
@@ -95,7 +96,7 @@ def test_the_types_of_arguments_results_and_fields_can_be_imported(name: str) ->
         f"{where}: {kind.__name__}"
         for where, one in annotated(name)
         if where not in INTERNAL
-        for kind in classes_in(hints(one))
+        for kind in classes_in(hints(one, PUBLIC[name]))
         if is_ours(kind) and PUBLIC.get(kind.__name__) is not kind
     }
 

@@ -148,6 +148,9 @@ asyncio.run(main())
 def test_a_child_that_is_forked_in_a_coroutine_has_a_client_of_its_own(shared: Cluster) -> None:
     """On macOS the loop's kqueue is gone in the child. After `sys.exit`, asyncio would hang, also without Quorate."""
     source = """
+import warnings
+warnings.filterwarnings("ignore", ".*multi-threaded.*fork")
+
 async def main():
     async with Client(*addresses, timeout_s=60) as client:
         await client.kv.put(name, "parent")

@@ -2,7 +2,8 @@
 
 A query with a bookmark may read any state from the bookmark's revision on, so it can often do without a request. The
 cache maps each *request* to its *answer*. A request is a row's key, a page as `(start, end, reverse, limit)`, or a
-count as `(start, end)`. Pages and counts are together called *ranges*.
+count as `(start, end)`. Pages and counts are together called *ranges*. A cached page also answers the requests for its
+single rows, as when a visitor opens an item of a list.
 
 The cache is invalidated by polling. Each fetch of such a query names the cache's revision, and this host's server adds
 the keys that have changed since then (storage/kv/tables/cache_invalidation.py). Suppose that the cache has the rows A
@@ -30,13 +31,15 @@ Only bytes are cached, and each run decodes its own objects, so a caller may cha
 from __future__ import annotations
 
 from _thread import RLock
+from bisect import bisect_left, bisect_right, insort
 from collections import OrderedDict
-from typing import Any, Final, TypeAlias
+from operator import itemgetter
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from msgspec import Struct, msgpack
 
-from quorate.replicated.transactions.read_requests import ReadRequest
-from storage.kv.messages.commit_protocol import CacheFetch, CacheFetched, Fetch, Fetched, OffsetPage, Rows, guarded
+from quorate.replicated.transactions.read_requests import ReadRequest, asks_index
+from storage.kv.messages.commit_protocol import CacheFetch, CacheFetched, Fetch, Fetched, OffsetPage, Row, Rows, guarded
 from storage.kv.messages.keys import Span, key_bytes, key_text
 from storage.kv.messages.protocol import decode_result, encode
 from transport.system.clock import real_monotonic
@@ -48,28 +51,42 @@ CACHE_BYTES_MAX = 32 << 20
 _ANSWER_BYTES_MAX: Final = 256 << 10
 """A larger answer is not cached, because it would push out many small ones."""
 _ENTRY_BYTES: Final = 350
-_RANGE_BYTES: Final = 1_100
+_RANGE_BYTES: Final = 1_400
 """About what Python needs for a row, and for a page or a count, besides their keys and values."""
+_SEARCHED_PAGE_BYTES_MAX: Final = 32 << 10
+"""A larger page answers no request for a single row, because it would take longer to decode than the row to fetch."""
+_REFILL_SHARE: Final = 0.9
+"""A full cache takes in every answer again once changes have emptied it down to this share of its size."""
 _CANDIDATES_MAX: Final = 8_192
 """A full cache remembers so many requests that it has turned away, and then forgets them all."""
 _SPANS_MAX: Final = 256
 """The most spans under one prefix, because each changed key is compared with all of them. Spans can pile up: a query
 that counts the rows up to the present time has a new one in each call."""
 
-_Place: TypeAlias = tuple[bytes, Span]
-"""Where a range is in `CacheGeneration._spans`: the common prefix of its keys, and its span."""
+
+class _PageBounds(NamedTuple):
+    """The lowest and the highest key among the rows of a cached page."""
+
+    lowest: str
+    highest: str
+    request: ReadRequest
+
+
+_Place: TypeAlias = tuple[bytes, Span, _PageBounds | None]
+"""Where a range is listed: its prefix and its span in `CacheGeneration._spans`, and its item in `_pages`, if any."""
 _Entry: TypeAlias = tuple[Any, int, int, _Place | None]
 """An answer, the revision at which it was read, its size, and for a range its place. It is a plain tuple for speed."""
 
 _decode_page: Final = msgpack.Decoder(Rows).decode
+_lowest_key: Final = itemgetter(0)
 
 
 class CacheGeneration:
     """The answers that are true at one revision, with the least recently used first.
 
-    A changed key makes its own row outdated, and every range whose *span* contains the key. A span is the lowest key on
-    which the range depends, and the key at which that ends. To find those ranges without a look at all of them, we
-    group the spans by the common prefix of their two ends. The span from "users/a" to "users/m" is under "users/".
+    A changed key makes its own row outdated, and every range whose *span* contains the key. A span is the half-open
+    interval of the keys on which the range depends. To find those ranges without a look at all of them, we group the
+    spans by the common prefix of their two ends. The span from "users/a" to "users/m" is under "users/".
 
     history: The id of the history that the answers come from, or 0 for none.
     prefixes: The key prefixes that the client had the right to read when the generation began.
@@ -85,15 +102,17 @@ class CacheGeneration:
         self._spans: dict[bytes, dict[Span, set[ReadRequest]]] = {}
         """The pages and counts that depend on each span of keys, under the prefix that all those keys share."""
         self._prefix_lengths: set[int] = set()
-        """The lengths of the prefixes in `_spans`. A changed key is looked up once for each of them."""
+        """The lengths of all prefixes that `_spans` has had. A changed key is looked up once for each of them."""
+        self._pages: list[_PageBounds] = []
+        """The pages in which a single row may be found, in the order of their keys."""
         self._candidates: set[int] | None = None
-        """Once the cache has been full, the hashes of the latest requests whose answers it has not taken in."""
+        """While the cache is full, the hashes of the latest requests whose answers it has not taken in."""
 
     def answer(self, request: ReadRequest, revision: int) -> Any:
         """The answer at a revision that the generation has already reached, or None if it is not known."""
         entry = self._entries.get(request)
         if entry is None:
-            return None
+            return self._row_in_page(request, revision) if self._pages and type(request) is str else None
         answer, read_at, _, _ = entry
         if read_at > revision:  # It may have been different at the query's revision.
             return None
@@ -103,6 +122,19 @@ class CacheGeneration:
             return None
         # Only a page is kept as bytes. A row is a tuple, and a count is a number.
         return _decode_page(answer) if type(answer) is bytes else answer
+
+    def _row_in_page(self, key: str, revision: int) -> Row | None:
+        """A row that a cached page has. We try only the last page that begins at or before the key."""
+        position = bisect_right(self._pages, key, key=_lowest_key)
+        # Unlike an index, a slice cannot fail if another thread has just shortened the list.
+        for bounds in self._pages[position - 1 : position]:
+            page = self.answer(bounds.request, revision) if key <= bounds.highest else None
+            if page:
+                rows, _has_more = page
+                value = dict(rows).get(key)
+                # A page does not say when its rows last changed. Only guards ask that, and they never read the cache.
+                return None if value is None else (value, 0)
+        return None
 
     def move_on(self, changed: list[bytes], revision: int) -> None:
         """Go to a later revision, at which only these keys are different."""
@@ -116,6 +148,8 @@ class CacheGeneration:
                 for request in outdated:
                     self._drop(request)
         self.revision = revision
+        if self.size < _REFILL_SHARE * CACHE_BYTES_MAX:
+            self._candidates = None
 
     def add(self, query: Fetch, answer: Fetched) -> None:
         """Cache what a fetch has found at the generation's revision."""
@@ -128,14 +162,10 @@ class CacheGeneration:
         if answer.pages or answer.counts:
             for page, rows in zip(query.pages, answer.pages, strict=False):
                 if self._admits(page):
-                    # One object for a whole page takes half the memory, and spares the garbage collector.
-                    packed = encode(rows)
-                    found, has_more = rows
-                    last_key = found[-1][0] if found and has_more else None
-                    self._put_range(page, packed, len(packed), last_key)
+                    self._put_page(page, rows)
             for span, count in zip(query.counts, answer.counts, strict=False):
                 if self._admits(span):
-                    self._put_range(span, count, 0, None)
+                    self._put_range(span, count, 0)
         while self.size > CACHE_BYTES_MAX and self._entries:
             self._candidates = self._candidates or set()  # From now on, `_admits` wants to see a request twice.
             self._forget(*self._entries.popitem(last=False))
@@ -143,8 +173,8 @@ class CacheGeneration:
     def _admits(self, request: ReadRequest) -> bool:
         """Whether to cache the answer to a request.
 
-        A cache that has been full takes only what is asked for again, so that rows which are read once push nothing
-        out. The first time, it only remembers the request as a candidate.
+        A full cache takes only what is asked for again, so that rows which are read once push nothing out. The first
+        time, it only remembers the request as a candidate.
         """
         candidates = self._candidates
         if candidates is None or hash(request) in candidates:
@@ -154,10 +184,25 @@ class CacheGeneration:
         candidates.add(hash(request))
         return False
 
-    def _put_range(self, request: Any, answer: Any, size: int, last: str | None) -> None:
+    def _put_page(self, request: ReadRequest, page: Rows) -> None:
+        packed = encode(page)  # One object for a whole page takes half the memory, and spares the garbage collector.
+        rows, has_more = page
+        if not rows:
+            self._put_range(request, packed, len(packed))
+            return
+        first, last = rows[0][0], rows[-1][0]
+        bounds = None
+        if len(packed) <= _SEARCHED_PAGE_BYTES_MAX and not asks_index(request):  # An index's page has no rows' keys.
+            bounds = _PageBounds(min(first, last), max(first, last), request)
+        self._put_range(request, packed, len(packed), last if has_more else None, bounds)
+
+    def _put_range(
+        self, request: Any, answer: Any, size: int, last: str | None = None, bounds: _PageBounds | None = None
+    ) -> None:
         """Cache a page or a count, and note the span of keys in which a change makes it outdated.
 
         last: The last key of a page after which more rows follow. It is None for any other page, and for a count.
+        bounds: Given for a page that is to answer the requests for its rows.
         """
         start, end = request[:2]
         size += _RANGE_BYTES + 3 * (len(start) + len(end))  # The request, the span and the prefix repeat the bounds.
@@ -181,7 +226,9 @@ class CacheGeneration:
         self._prefix_lengths.add(len(prefix))
         spans = self._spans.setdefault(prefix, {})
         spans.setdefault((low, high), set()).add(request)
-        self._put(request, answer, size, (prefix, (low, high)))
+        if bounds:
+            insort(self._pages, bounds)
+        self._put(request, answer, size, (prefix, (low, high), bounds))
         if len(spans) > _SPANS_MAX:
             oldest = next(iter(spans))
             for old_request in [*spans[oldest]]:
@@ -199,11 +246,13 @@ class CacheGeneration:
             self._forget(request, entry)
 
     def _forget(self, request: ReadRequest, entry: _Entry) -> None:
-        """Update `size` and `_spans` for an entry that the caller has taken out of `_entries`."""
+        """Update `size`, `_spans` and `_pages` for an entry that the caller has taken out of `_entries`."""
         _, _, size, place = entry
         self.size -= size
         if place:
-            prefix, span = place
+            prefix, span, bounds = place
+            if bounds:
+                del self._pages[bisect_left(self._pages, bounds)]
             spans = self._spans[prefix]
             spans[span].discard(request)
             if not spans[span]:
@@ -241,7 +290,7 @@ class ReadCache:
         self.written = 0
         """The revision of the client's last write, which the runner sets (rule 2)."""
         self._lock = RLock()
-        self._is_learning = False
+        self._is_updating = False
         """Whether `_update` is running. A signal's handler may make a call meanwhile, so the lock has to be reentrant.
         This flag keeps that call from updating a generation that is half updated."""
 
@@ -261,12 +310,12 @@ class ReadCache:
         if type(answer) is not CacheFetched:
             return None
         with self._lock:
-            if not self._is_learning:
+            if not self._is_updating:
                 try:
-                    self._is_learning = True
+                    self._is_updating = True
                     self._update(fetch, answer)
                 finally:
-                    self._is_learning = False
+                    self._is_updating = False
         return answer.fetched
 
     def _update(self, fetch: PendingFetch, answer: CacheFetched) -> None:

@@ -1,4 +1,4 @@
-"""Queries that read what their client has kept, checked against every state that a store has had."""
+"""Queries that read from their client's cache, checked against every state that a store has had."""
 
 import os
 from contextlib import suppress
@@ -241,8 +241,34 @@ def test_a_write_outdates_only_the_pages_that_reach_its_key(world):
     assert [bool(world.ask(STALL.page, *page, read=lambda *_: None)) for page in pages] == [True, False]
 
 
+@pytest.mark.parametrize(
+    ("reverse", "offset", "keys"), [(False, 0, [2, 4, 5]), (True, 0, [7, 8, 9]), (False, 2, [5, 6, 7])]
+)
+def test_a_page_answers_for_its_rows_until_one_of_them_changes(world, reverse, offset, keys):
+    def cached_rows():
+        outcomes = {key: world.ask(STALL.rows, key, read=lambda *_: None) for key in range(KEYS)}
+        return {key: outcome.value[0] for key, outcome in outcomes.items() if outcome}
+
+    world.run(STALL.remove, 3)
+    world.ask(STALL.page, 2, 10, reverse, 3, offset)
+    assert cached_rows() == dict.fromkeys(keys, Fruit(1))
+    world.run(STALL.put, keys[:1], 2)
+    assert world.ask(STALL.rows, keys[0], at_least=world.store.revision).value == [Fruit(2)]
+    assert cached_rows() == {keys[0]: Fruit(2)}
+    assert not world.cache.generation._pages
+
+
+def test_a_cache_that_changes_have_emptied_takes_every_answer_again(world, monkeypatch):
+    world.ask(STALL.rows, 0)
+    monkeypatch.setattr(read_cache, "CACHE_BYTES_MAX", 2 * world.cache.generation.size)
+    world.ask(STALL.rows, 1, 2)
+    world.run(STALL.put, [1, 2], 2)
+    world.ask(STALL.rows, 3, at_least=world.store.revision)
+    assert world.ask(STALL.rows, 3, read=lambda *_: None)
+
+
 def test_a_full_cache_keeps_only_what_is_asked_for_again(world, monkeypatch):
-    def is_kept(key):
+    def is_cached(key):
         return bool(world.ask(STALL.rows, key, read=lambda *_: None))
 
     world.ask(STALL.rows, 0)
@@ -250,13 +276,13 @@ def test_a_full_cache_keeps_only_what_is_asked_for_again(world, monkeypatch):
     for key in range(1, KEYS):
         world.ask(STALL.rows, key)
     world.ask(STALL.rows, 5)
-    assert [*filter(is_kept, [2, 5, 6])] == [2, 5]
+    assert [*filter(is_cached, [2, 5, 6])] == [2, 5]
 
 
 def test_ranges_with_ever_new_bounds_do_not_pile_up(world, monkeypatch):
     """Each write to the table would have to be compared with all of them."""
 
-    def is_kept(method, *arguments):
+    def is_cached(method, *arguments):
         return bool(world.ask(method, *arguments, read=lambda *_: None))
 
     monkeypatch.setattr(read_cache, "_SPANS_MAX", 3)
@@ -264,8 +290,8 @@ def test_ranges_with_ever_new_bounds_do_not_pile_up(world, monkeypatch):
         world.ask(STALL.cheapest, price)
     for now in range(100, 108):
         world.ask(STALL.count, None, now)
-    assert [now for now in range(100, 108) if is_kept(STALL.count, None, now)] == [105, 106, 107]
-    assert all(is_kept(STALL.cheapest, price) for price in range(8)), "the lookups of a table share one span"
+    assert [now for now in range(100, 108) if is_cached(STALL.count, None, now)] == [105, 106, 107]
+    assert all(is_cached(STALL.cheapest, price) for price in range(8)), "the lookups of a table share one span"
 
 
 def test_a_caller_may_change_its_result(world):

@@ -1,13 +1,16 @@
 """The loops of `make bench-wide` take few requests, and fetch little that they do not use, at two sizes."""
 
 import asyncio
+import weakref
 from itertools import count
+from unittest.mock import Mock
 
 import pytest
 
-from bench.workloads.loops import CHILDREN_EACH, LOOPS, Ledger, add_families, fill
-from quorate import SyncClient, query, run_command, run_query
+from bench.workloads.loops import CHILDREN_EACH, LOOPS, Entry, Ledger, add_families, fill
+from quorate import SyncClient, query, run_command, run_query, transaction
 from quorate.replicated.tables import run_index
+from quorate.replicated.transactions import columns
 from quorate.replicated.transactions.transaction import LONG_SCAN_ROWS
 from quorate.replicated.transactions.working_set import WorkingSet
 from quorate.testing import MemoryClient, Servers, count_requests
@@ -62,6 +65,28 @@ def test_requests_and_fetched_rows_grow_no_faster_than_the_work(ledger, fetched,
         # No forecast can know the values of `find`, so that loop may need a request for each pass.
         assert cost.requests <= attempts * (size + 5 if name == "find" else 10)
         assert sum(fetched) <= attempts * (600 + ANSWERS_EACH[name] * size)
+
+
+def add_in_capitals(ledger, entries):
+    first = next(first_keys)
+    with transaction(ledger) as state:
+        for key, entry in enumerate(entries, first):
+            state.unique[key] = Entry(entry.name.upper(), 0)
+    return run_query(ledger, lambda ledger: ledger.unique.count(start=first, stop=first + len(entries)))
+
+
+def test_a_block_with_unique_values_leaves_the_proxies_of_its_callers_alone(ledger):
+    dead = weakref.proxy(Entry("gone", 0))
+    nested = [dead, (dead,)]
+    assert add_in_capitals(ledger, [Entry(f"proxy {number}", 0) for number in range(3)]) == 3
+    assert nested[0] is dead
+
+
+def test_a_short_block_with_unique_values_does_not_search_a_long_list_of_its_caller(ledger, monkeypatch):
+    monkeypatch.setattr(columns, "_take_apart", take_apart := Mock(wraps=columns._take_apart))
+    entries = [Entry(f"imported {number}", 0) for number in range(5_000)]
+    assert add_in_capitals(ledger, entries[-10:]) == 10
+    assert take_apart.call_count < 2_000
 
 
 class WatchedLedger(Ledger, name="ledger"):

@@ -8,6 +8,7 @@ loop.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import AsyncIterator, Callable, Hashable, Iterator
 from contextlib import closing
 from typing import Any, Final
@@ -41,10 +42,16 @@ class QueryWatch[R]:
         """
 
     def __iter__(self) -> Iterator[R]:
-        with closing(ThreadWatcher(*self._subject)) as watcher:
+        watcher = ThreadWatcher(*self._subject)
+        # An iterator in a global variable may be closed at exit, after Python has cleared our modules' variables.
+        is_exiting = sys.is_finalizing
+        try:
             news = _ResultFilter(watcher)
             while True:
                 yield news.hand_out(run_at_once(news.next()))
+        finally:
+            if not is_exiting():
+                watcher.close()
 
     async def __aiter__(self) -> AsyncIterator[R]:
         with closing(TaskWatcher(*self._subject)) as watcher:

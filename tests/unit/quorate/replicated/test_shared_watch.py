@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import os
 import random
+import subprocess
+import sys
 import threading
 from collections import Counter
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterator
@@ -494,3 +496,26 @@ async def test_no_loop_misses_a_change_while_polls_merge_split_and_go_back(
             await hall.set.aio(written)
         await until(lambda: all(seen[-1:] == [sum(map(seats.__getitem__, rows))] for rows, seen in loops.values()))
         assert all(seen == sorted(set(seen)) for _, seen in loops.values())
+
+
+OUTLIVES_THE_MODULES = """
+import os, sys
+from quorate import Replicated, query
+from quorate.replicated import shared_watch
+from quorate.testing import MemoryClient
+
+class Desk(Replicated, name="desk"):
+    @query
+    def count(self):
+        return 7
+
+with MemoryClient() as client:
+    sys.cleared_in_this_order = shared_watch, os
+    os.answers = iter(Desk.on(client).count.watch())
+    print(next(os.answers))
+"""
+
+
+def test_an_unfinished_loop_prints_no_error_at_exit() -> None:
+    done = subprocess.run([sys.executable, "-c", OUTLIVES_THE_MODULES], capture_output=True, text=True, check=True)
+    assert (done.stdout, done.stderr) == ("7\n", "")

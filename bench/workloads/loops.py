@@ -110,6 +110,12 @@ def _insert(ledger: Any, keys: list[int]) -> int:
     return len(keys)
 
 
+def _insert_indexed(ledger: Any, keys: list[int]) -> int:
+    for key in keys:
+        ledger.indexed[key] = _entry(ledger, key, key)
+    return len(keys)
+
+
 def _names(keys: range) -> dict[int, str]:
     return {key: f"entry {key}" for key in keys}
 
@@ -240,6 +246,7 @@ LOOPS: Final = {
     ),
     "page": Loop("a page by index", _page, 200, "SELECT * FROM children ORDER BY parent LIMIT %(size)s", is_query=True),
     "insert": Loop("inserts", _insert, 1_000, f"INSERT INTO plain {_NEW}"),
+    "indexed": Loop("inserts with an index", _insert_indexed, 1_000, f"INSERT INTO indexed {_NEW}"),
     "unique": Loop(
         "inserts with a unique index", _insert_unique, 1_000, f"INSERT INTO unique_names {_NEW}", argument=_names
     ),

@@ -106,9 +106,9 @@ class listen[V]:  # noqa: N801 - programs call it like a function
             # We decode messages with the class's types, so the class must have passed its check against the stored
             # data.
             if blocks:
-                self._topic.backend.wait_for_schema_check()
+                self._topic.backend.schema.wait_for_check()
             else:
-                await self._topic.backend.wait_for_schema_check_async()
+                await self._topic.backend.schema.wait_for_check_async()
             while not self._taken:
                 await self._advance(blocks=blocks)
         finally:

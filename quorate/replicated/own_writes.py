@@ -2,14 +2,25 @@
 
 A watch skips an answer that equals the last one. But take a loop that handles the first job of a table, and deletes it.
 If the next job happens to be equal, the loop must still get it. So query_watch.py yields an equal answer after a write
-of the loop itself, and backends.py records each write here.
+of the loop itself, and the backends record each write here.
 
 A write is recorded in two ways, because the loop's body and its wait for an answer may run in different contexts:
 
-- If the body starts a task that writes, as `asyncio.gather` does, that task has a copy of the loop's context. It cannot
-  set the loop's variables, but it can change the `LoopBody` that it finds in `_BODIES`.
-- If the loop waits for each answer in a new task, the `LoopBody` is only in that task's context, where the body cannot
-  find it. But the next such task inherits the body's `LAST_WRITE`, and sees that it has changed.
+- The body may write in a task of its own:
+
+      async for job in desk.first.watch():
+          await asyncio.gather(desk.finish.aio(job), notify(job))
+
+  That task has a copy of the loop's context. It cannot set the loop's variables, but it can change the `LoopBody` that
+  it finds in `_BODIES`.
+
+- The loop may wait for each answer in a task of its own:
+
+      while job := await asyncio.create_task(anext(watch)):
+          await desk.finish.aio(job)
+
+  The `LoopBody` is then only in that task's context, where `finish` cannot find it. But `finish` sets `LAST_WRITE`, and
+  the next such task inherits that.
 """
 
 from __future__ import annotations
@@ -19,7 +30,7 @@ from typing import Final
 from weakref import ref
 
 LAST_WRITE: Final = ContextVar("quorate_last_write", default=0)
-"""The revision of the last write of this thread or task."""
+"""The revision of the last write of this thread or task. query_watch.py compares it before and after each pass."""
 
 
 class LoopBody:

@@ -153,7 +153,7 @@ class _Report[S: Replicated, R]:
             working_set.drop_answers()  # A report over all instances may read more than fits into memory.
         # If the store was restored since the class was checked against it, this has the report repeated after a new
         # check.
-        self.backend.confirm_schema_check(transaction, joined=None)
+        self.backend.schema.confirm_check(transaction, joined=None)
         return {name: results[name] for name in names}
 
     def _run_side_by_side(self, names: list[str], working_set: WorkingSet) -> dict[str, R]:

@@ -92,7 +92,7 @@ def _joined_or_new(handle: Any) -> Iterator[Any]:
             f"transaction would block the event loop. Write {_FROM_ASYNCIO}, or open it in a function that you pass "
             "to asyncio.to_thread"
         )
-    backend.wait_for_schema_check()  # The class must have been compared with the stored one before it reads rows.
+    backend.schema.wait_for_check()  # The class must have been compared with the stored one before it reads rows.
     yield from _new_block(handle, backend, _opener(sys._getframe()))
 
 
@@ -170,7 +170,7 @@ def _commit(
     if not rows.finish():
         raise AssertionError("a block makes no guess, and so needs no second run")
     # If the block has read a store that was restored since the class was checked, this waits for a new check.
-    backend.confirm_schema_check(call.transaction, rows.classes)
+    backend.schema.confirm_check(call.transaction, rows.classes)
     batch.commit()
 
 

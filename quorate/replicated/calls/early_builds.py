@@ -4,7 +4,7 @@ The servers build an index once its *definition* is stored as a key beside its t
 to (index_builds.py), but in a large table it then has to wait for a whole build. A table is *small* up to
 `AT_ONCE_ROWS` rows, because the index of such a table is ready as soon as it is defined.
 
-So the backend (quorate/replicated/backends.py) calls `EarlyBuilds.note_use` after calls, and that starts a *check* of
+So quorate/replicated/schema_upkeep.py calls `EarlyBuilds.note_use` after calls, and that starts a *check* of
 the instance in the background: at its first use, and again after every `AT_ONCE_ROWS` written keys. A check does two
 things:
 
@@ -92,7 +92,7 @@ class EarlyBuilds:
     def note_use(self, caller: AnyClient, prefix: str, written: Collection[str] = ()) -> IndexCheckState:
         """Begin a check of an instance if one is due. written: the keys that a call has changed.
 
-        Returns the instance's state. The backend counts its `writes_left` down itself, and comes back when that runs
+        Returns the instance's state. The caller counts its `writes_left` down itself, and comes back when that runs
         out. After an error it returns a state with 0 left, so that the next call tries again.
         """
         try:

@@ -131,11 +131,11 @@ class SchemaGate:
         self._state = state
         self.is_open = state is _GateState.OPEN
 
-    def holds_at(self, revision: int) -> bool:
-        """Note the revision at which a call has read, and return whether the gate is still open.
+    def close_if_restored(self, revision: int) -> None:
+        """Note the revision at which a call has read. After a restore, close the gate, so that a new check has to pass.
 
-        After a restore, this closes the gate, so that a new check has to pass. We recognise a restore by two signs: the
-        revision has leapt, and it is so large that it can be a recent time in microseconds (PLAUSIBLE_US).
+        We recognise a restore by two signs: the revision has leapt, and it is so large that it can be a recent time in
+        microseconds (PLAUSIBLE_US).
         """
         if revision > self._revision and self.is_open:
             if revision > self._revision + _RESTORE_LEAP and revision >= PLAUSIBLE_US.start:
@@ -146,7 +146,6 @@ class SchemaGate:
                 self._has_seen_restore = True
             else:
                 self._revision = revision
-        return self.is_open
 
     def begin(self, client: Client) -> None:
         """Begin a check if one is due, from any thread."""

@@ -40,9 +40,7 @@ from quorate.key_value import check_key
 from quorate.replicated.encoding.values import ValueCodec, to_json
 from quorate.replicated.workers.cron import Cron
 from storage.kv.messages.commit_protocol import Commit, Fetch, Fetched, KeyedCommit, Write
-from storage.kv.messages.job_keys import (
-    locator_key,
-)
+from storage.kv.messages.job_keys import locator_key
 from storage.kv.messages.layout import SCHEDULES
 from transport.util.decoding import UNDECODABLE
 
@@ -61,7 +59,11 @@ _sorted_json: Final = msgspec.json.Encoder(order="sorted").encode
 
 
 class LastRun(msgspec.Struct, frozen=True):
-    """The latest due time of an item that was dealt with, and the next due time of the same schedule."""
+    """The latest due time of an item that was dealt with, and the next due time of the same schedule.
+
+    The examples in the methods take a daily job at 03:00 that has run on Monday. So `due_s` is Monday 03:00, and
+    `next_s` is Tuesday 03:00. `cron` is the schedule that asks, which a release may have changed since.
+    """
 
     due_s: _Time
     next_s: _Time
@@ -71,18 +73,18 @@ class LastRun(msgspec.Struct, frozen=True):
     """The other schedules of the item in the same process, by their `Cron.text`."""
 
     def planned(self, cron: Cron) -> int:
-        """The due time of `cron` that takes the place of `next_s`.
+        """The due time of `cron` that takes the place of `next_s`: the nearest one, but always one after this run.
 
-        That is the one nearest to `next_s`, but always one after this run.
+        That is Tuesday 04:00 if the job has moved to 04:00, and Monday 23:00 if it has moved to 23:00.
         """
         return max(cron.nearest(self.next_s), cron.next_after(self.due_s))
 
-    def is_of_another(self, cron: Cron, siblings: Collection[Cron]) -> bool:
+    def belongs_to_sibling(self, cron: Cron, siblings: Collection[Cron]) -> bool:
         """Whether this run belongs to a sibling of `cron`, so that it must not hold `cron` back.
 
-        That is plain if the run lists `cron` as a sibling, or if one of `siblings` has made it. But suppose that a
-        release moves the siblings at 03:00 and 15:00 to 04:00 and 16:00, so that no text matches. The run of 03:00 then
-        belongs to the schedule that is due nearest to it, the one at 04:00.
+        Suppose that the job also runs at 15:00, and that schedule asks. The run lists it as a sibling, so the answer is
+        plain. But if a release moves the two to 04:00 and 16:00, no text matches. Monday's run then belongs to the
+        schedule that is due nearest to it, so the answer is False for 04:00, and True for 16:00.
         """
         if cron.text in self.siblings or any(sibling.text == self.cron for sibling in siblings):
             return True
@@ -94,15 +96,18 @@ class LastRun(msgspec.Struct, frozen=True):
         # A schedule that the run lists as its sibling has not been moved, and so cannot have taken the run over.
         return any(distance_s(sibling) < own_s for sibling in siblings if sibling.text not in self.siblings)
 
-    def has_followed(self, cron: Cron, recorded_s: int) -> bool:
-        """Whether another schedule has made this run, later than the time `recorded_s` in the record of `cron`."""
+    def has_superseded(self, cron: Cron, recorded_s: int) -> bool:
+        """Whether another schedule has made this run, later than the time `recorded_s` in the record of `cron`.
+
+        That is so if the job ran at 04:00 until Sunday, and a rollback brings that schedule back after Monday's run.
+        """
         return self.cron != cron.text and recorded_s < self.due_s
 
     def next_due(self, cron: Cron) -> int:
         """The earliest time at which `cron` may append the item after this run.
 
         Normally that is the planned next run. But if `cron` has shorter periods, it goes on as if this run had been its
-        own. For example, if a daily job becomes hourly after its run at 03:00, it is next due at 04:00 the same day.
+        own. So if the job becomes hourly, it is next due on Monday at 04:00.
         """
         return min(self.planned(cron), cron.next_after(cron.nearest(self.due_s)))
 
@@ -114,8 +119,8 @@ class Timetable:
     """One process's view of a schedule.
 
     queue: the prefix of the ready items.
-    max_late_s: a due time that is further back is skipped. It is no part of the key, so a deploy may change it.
-    tag: the digest of the schedule's `key`, if it has one. A deploy may change it too.
+    max_late_s: a due time that is further back is skipped. A deploy may change it and keep the record.
+    tag: the digest of the *job key*, which a program gives as `schedule(key=...)`, or "". A deploy may change it too.
     """
 
     def __init__(
@@ -124,7 +129,7 @@ class Timetable:
         self.queue, self.cron, self._item = queue, cron, codec.encode(item)
         self._max_late_s = max_late_s
         self._locator = tag and locator_key(queue, tag)
-        """The key at which the store notes where the waiting job with the schedule's `key` is, or "" without one."""
+        """Where the store notes which job with this job key is waiting, or "" without a job key."""
         if len(self._item) > _ITEM_BYTES_MAX:
             raise ValueError(
                 f"a schedule's item may have at most {_ITEM_BYTES_MAX >> 10} KiB. Keep the data in a table, and "
@@ -138,15 +143,15 @@ class Timetable:
         instance, field, _ = queue.rsplit("/", 2)  # `queue` is "replicated/NAME/INSTANCE/QUEUE/".
         identity, folder = _identity(codec, self._item), f"{instance}/{SCHEDULES}{field}/"
         # These digests are stored formats, because releases that differed in them would each append during a deploy.
-        self.key = folder + sha256(cron.text.encode() + b"\n" + identity).hexdigest()[:32]
+        self.record_key = folder + sha256(cron.text.encode() + b"\n" + identity).hexdigest()[:32]
         self.last_run_key = f"{folder}{sha256(identity).hexdigest()[:32]}.last"
         check_key(self.last_run_key)
-        self.fetch = Fetch([self.key, self.last_run_key], [], [])
+        self.fetch = Fetch([self.record_key, self.last_run_key], [], [])
         self.idle = range(0)
-        """The seconds in which there is nothing to do. They end at the next due time.
-
-        While commits are needed, the range is empty. Its start is still the time up to which this process has seen
-        everything dealt with, or 0 before the first `plan`.
+        """The seconds from the latest `plan` to the next due time, or no seconds if that `plan` needed a commit."""
+        self._seen_s: int | None = None
+        """The time up to which this process has seen everything dealt with. It is None until the first `plan`, and that
+        sets it to the schedule's start. It stands in for a record that was deleted, or that a full store has refused.
         """
         self.skipped = ""
         """Which due time the latest planned commit skips, and why; "" if it skips none."""
@@ -154,11 +159,10 @@ class Timetable:
     def recall(self, record: bytes | None) -> None:
         """Take note of a record that was written since the last `plan`, and has been deleted with its instance.
 
-        Its time becomes the start of `idle`, which stands in for a missing record, so that time is not due again.
+        Its time is then not due again.
         """
         if record and record.isdigit():
-            last_s = max(self.idle.start, int(record))
-            self.idle = range(last_s, last_s)
+            self._seen_s = max(self._seen_s or 0, int(record))
 
     def plan(self, fetched: Fetched, now_s: int, siblings: Collection[Cron] = ()) -> Commit | None:
         """The commit to try before the next call; None once the records are up to date, which also sets `idle`.
@@ -176,18 +180,27 @@ class Timetable:
         """
         (record, _), (stored_run, _) = fetched.rows
         last_run = self._relevant_run(stored_run, now_s, siblings)
-        is_first_plan = not self.idle.start
-        seen_s = min(self.idle.start or now_s, now_s)
-        self.idle = range(seen_s, seen_s)  # It stays empty until we find that no commit is needed.
-        handled_s, is_outdated = self._handled_until(record, last_run, seen_s, now_s, is_first_plan=is_first_plan)
+        recorded_s = _time_in(record, now_s)
+        is_first_plan = self._seen_s is None
+        seen_s = self._seen_s = min(self._seen_s or now_s, now_s)
+        self.idle, self.skipped = range(0), ""
+        is_outdated = is_first_plan and self._is_rolled_back(recorded_s, last_run, now_s) and recorded_s != seen_s
+
+        # Nothing is due any more up to `handled_s`.
+        if record is None:
+            handled_s = self._start_without_record(last_run, seen_s, now_s)
+        elif recorded_s is None or is_outdated:
+            handled_s = seen_s
+        else:
+            handled_s = recorded_s
         due_s = self.cron.last_between(handled_s, now_s)
-        self.skipped = ""
         if due_s is None and record is not None and not is_outdated:
+            self._seen_s = now_s
             self.idle = range(now_s, self.cron.next_after(max(handled_s, now_s)))
             return None
 
         # A skipped time is recorded too, so that no other process makes it up later.
-        writes: dict[str, Write] = {self.key: b"%d" % (due_s or handled_s)}
+        writes: dict[str, Write] = {self.record_key: b"%d" % (due_s or handled_s)}
         if due_s:
             not_before_s = last_run.next_due(self.cron) if last_run else 0
             is_new_period = due_s >= not_before_s
@@ -196,7 +209,7 @@ class Timetable:
                 run = LastRun(due_s, next_s=self.cron.next_after(due_s), cron=self.cron.text, siblings=sibling_texts)
                 writes[self.last_run_key] = _sorted_json(run)
             self.skipped = self._why_skipped(due_s, not_before_s, now_s)
-        read = {self.key: record, self.last_run_key: stored_run}
+        read = {self.record_key: record, self.last_run_key: stored_run}
         return self._commit(fetched.revision, read, writes, appends_item=bool(due_s) and not self.skipped)
 
     def _commit(
@@ -212,42 +225,30 @@ class Timetable:
             appends=[(self.queue, self._item)] if appends_item else [],
         )
         if isinstance(commit, KeyedCommit) and appends_item:
-            # Have the store replace the waiting job that has the schedule's `key`. The 0 is a position in `appends`.
+            # Have the store replace the waiting job that has the same job key. The 0 is a position in `appends`.
             commit.jobs[self._locator] = 0
         return commit
 
-    def _handled_until(
-        self, record: bytes | None, last_run: LastRun | None, seen_s: int, now_s: int, *, is_first_plan: bool
-    ) -> tuple[int, bool]:
-        """The time up to which nothing is due any more, and whether the record must be rewritten even if nothing is.
+    def _is_rolled_back(self, recorded_s: int | None, last_run: LastRun | None, now_s: int) -> bool:
+        """Whether the record is old only because another schedule has run the item meanwhile, and has missed no run.
 
-        Normally that is the time in the record.
-
-        seen_s: When this process has last looked, or now if it never has. That stands in for a record that was deleted,
-            or that a full store has refused.
+        The schedule then begins at its start. After a missed run, it needs its old record to make that run up.
         """
-        recorded_s = None
-        if record and record.isdigit() and int(record) <= now_s + SET_BACK_S:
-            recorded_s = int(record)
-        # The last run has planned a next one, which should have happened by now.
-        has_missed_run = last_run is not None and last_run.next_s <= now_s
+        if recorded_s is None or last_run is None:
+            return False
+        return last_run.has_superseded(self.cron, recorded_s) and now_s < last_run.next_s
 
-        if recorded_s is not None:
-            # After a rollback, the record is old only because another schedule has run the item meanwhile. The schedule
-            # then begins now, unless it needs its old record to make up a missed run.
-            is_brought_back = is_first_plan and last_run is not None and last_run.has_followed(self.cron, recorded_s)
-            if is_brought_back and not has_missed_run:
-                return seen_s, seen_s != recorded_s
-            return recorded_s, False
-        if record is None and last_run and has_missed_run:
+    def _start_without_record(self, last_run: LastRun | None, seen_s: int, now_s: int) -> int:
+        """The time after which a schedule without a record is due."""
+        if last_run and last_run.next_s <= now_s:
             # A new schedule makes up what the old one has missed, so it begins just before the time that replaces it.
-            return min(seen_s, last_run.planned(self.cron) - 1), False
-        return seen_s, False
+            return min(seen_s, last_run.planned(self.cron) - 1)
+        return seen_s
 
     def _relevant_run(self, stored_run: bytes | None, now_s: int, siblings: Collection[Cron]) -> LastRun | None:
         """The item's last run, or None if there is none, if a wrong clock has dated it, or if it is a sibling's."""
         run = _last_run_in(stored_run)
-        if run is None or run.due_s > now_s + SET_BACK_S or run.is_of_another(self.cron, siblings):
+        if run is None or run.due_s > now_s + SET_BACK_S or run.belongs_to_sibling(self.cron, siblings):
             return None
         return run
 
@@ -262,6 +263,13 @@ class Timetable:
         if now_s - due_s > self._max_late_s:
             return f"{run}, because it is {now_s - due_s:,} s late and max_late_s is {self._max_late_s:,}"
         return ""
+
+
+def _time_in(record: bytes | None, now_s: int) -> int | None:
+    """The time in a record, or None if the record is missing, is damaged, or was dated by a wrong clock."""
+    if record and record.isdigit() and int(record) <= now_s + SET_BACK_S:
+        return int(record)
+    return None
 
 
 def _last_run_in(stored: bytes | None) -> LastRun | None:

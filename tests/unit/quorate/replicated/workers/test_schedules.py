@@ -97,7 +97,7 @@ def test_one_item_makes_up_for_an_outage_unless_the_schedule_has_changed(client,
         assert reports.count() == 0
     with nightly(reports), nightly(reports):
         assert reports.count() == 1
-    assert int(client.kv.get(timetable().key).value) == NOON + 899.5 * DAY
+    assert int(client.kv.get(timetable().record_key).value) == NOON + 899.5 * DAY
 
 
 @pytest.mark.parametrize(("late_s", "made_up"), [(0, 1), (3600, 1), (3601, 0)])
@@ -233,9 +233,9 @@ def test_a_new_default_and_the_order_of_a_set_keep_the_schedule(make):
     old, new = make([("shops", set[int])]), make([("shops", set[int]), ("days", int, 7)])
     one, other = set(range(0, 9, 8)), set(range(8, -1, -8))
     assert [*one] != [*other]
-    key = timetable(old, old(shops=one)).key
-    assert timetable(new, new(shops=other)).key == key
-    assert timetable(new, new(shops=one, days=8)).key != key
+    key = timetable(old, old(shops=one)).record_key
+    assert timetable(new, new(shops=other)).record_key == key
+    assert timetable(new, new(shops=one, days=8)).record_key != key
 
 
 def test_the_key_is_a_stored_format():
@@ -243,7 +243,9 @@ def test_the_key_is_a_stored_format():
         "Job", [("z", list[int]), ("a", dict[str, float]), ("more", list, field(default_factory=list))]
     )
     digest = sha256(b'0 0 * * * UTC\n{"a":{"x":2.0,"y":1.0},"z":[2,1]}').hexdigest()[:32]
-    assert timetable(job, job([2, 1], {"y": 1, "x": 2})).key == f"replicated/reports/default/~schedule/due/{digest}"
+    assert (
+        timetable(job, job([2, 1], {"y": 1, "x": 2})).record_key == f"replicated/reports/default/~schedule/due/{digest}"
+    )
 
 
 @pytest.mark.parametrize(

@@ -8,14 +8,18 @@ objects are unchanged, and otherwise raises Conflict.
 The runner uses one of two classes:
 
 - `FirstRunBatch` runs the method like a block.
-- `FastFirstRun` begins a query on its fast path, so that it can use the read cache. Where that path would discard the
-  run, a `FirstRunBatch` takes over in the midst of the method, at the same revision.
+- `FastFirstRun` begins a query on its *fast path*, which answers it without a batch, from one fetch (single_fetch.py)
+  or from the read cache (cached_query.py). Where that path would give up and discard the run, a `FirstRunBatch` takes
+  over in the midst of the method, at the same revision.
 
-The method must not be able to catch the error of a request, and go on without its row. So such an error takes a detour:
+A call's `ending` is what its caller gets: an outcome, an error, or `Handoff.AGAIN` for another run. It is None until
+that is decided. Suppose that a fetch times out while the method reads a row inside `try: ... except Exception:`. The
+method must not go on without its row, so the error takes a detour:
 
-1. Each request goes through `InteractiveBatch.wait`, which stores any error in `call.ending`. That is None until then.
+1. `InteractiveBatch.wait`, through which each request goes, makes the error the call's ending.
 2. `_request_for_method` stops the method with `Restart`, which `except Exception` does not catch.
-3. `finish` calls `commit` as usual. That goes through `wait` too, which sends nothing now, and raises the stored error.
+3. `run` drops the `Restart`, and calls `finish` as usual. The commit goes through `wait` too, which sends nothing now,
+   and raises the error to the caller.
 """
 
 from __future__ import annotations
@@ -25,7 +29,7 @@ from collections.abc import Callable, Sequence
 from contextvars import Context, copy_context
 from functools import partial
 from time import perf_counter
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, override
 
 from quorate.errors import Compacted, Conflict
 from quorate.replicated.calls.call import CallOutcome, Handoff, Invocation, MethodCall, is_in_method
@@ -52,15 +56,11 @@ def run_once(method: Invocation[Any], transaction: Transaction, context: Context
 
 
 class FirstRunBatch(InteractiveBatch):
-    """The batch for the first run of a call that shares objects.
-
-    It gives the call its ending, which is `Handoff.AGAIN` if the call has lost and may run again. The base class makes
-    the requests. It recognizes the retry of a block by an equal `place`, for which we pass the instance's prefix and
-    the method's profile, since each method has its own profile.
-    """
+    """The batch for the first run of a call that shares objects. The base class makes its requests."""
 
     def __init__(self, link: BatchLink, call: MethodCall, method: Invocation[Any]) -> None:
-        super().__init__(link, method.scope, call, place=(method.scope, method.profile))
+        # Each method has one `profile` object, so this pair stands for "this method of this instance".
+        super().__init__(link, method.scope, call, call_site=(method.scope, method.profile))
         self._call, self._method = call, method
 
     def run(self, run_command: RunCommand) -> None:
@@ -72,7 +72,7 @@ class FirstRunBatch(InteractiveBatch):
             try:
                 call.value = run_once(self._method, call.transaction, call.context.copy())
             except BaseException as error:
-                if not self.has_stopped(error):
+                if not self.is_from_failed_request(error):
                     raise
             finally:
                 call.running_s += perf_counter() - began - self.waited_s
@@ -81,7 +81,7 @@ class FirstRunBatch(InteractiveBatch):
             call.transaction.run_aside = None
             self.close()
 
-    def has_stopped(self, error: BaseException) -> bool:
+    def is_from_failed_request(self, error: BaseException) -> bool:
         """Whether the method has raised this only because a request has failed, whose error the caller gets instead.
 
         The exception is then the Restart, or whatever the method has made of it. One that comes from outside the
@@ -91,32 +91,34 @@ class FirstRunBatch(InteractiveBatch):
 
     def finish(self) -> None:
         """Commit the run, or decide what follows its loss. Any other error of the commit or of a fetch is raised."""
-        call, sharing = self._call, self._method.sharing
+        sharing = self._method.sharing
         assert sharing, "only such a call runs once"
         try:
             self.commit()
         except Conflict, Compacted:
-            if call.time_to_try <= 0:  # The error already says that the time is over.
+            if self._call.time_to_try <= 0:  # The error already says that the time is over.
                 raise
         else:
-            # Only a long run opens a read snapshot. The next such query may be long too, lose its revision and need a
-            # second run. So `sharing` has to record the shared objects from now on, however large they are.
+            # Only a long run opens a read snapshot. After a long run, `sharing` records the shared objects of later
+            # calls however large they are, because those may lose their revision and need a second run.
             sharing.note_answer(was_long=self.fetcher.snapshot.is_open)
             return
-        # This raises Conflict unless the shared objects are unchanged.
-        sharing.note_loss(call.contested)
-        # A block that loses may leave its reservation to its retry. This call goes on in its batcher instead, which
-        # would not use that reservation, so `close` has to release it.
-        self.expect_no_retry()
-        call.ending = Handoff.AGAIN
-        # The next batch would otherwise resume a query at this revision, which the servers may no longer have.
-        call.fresh_revision = None
+        sharing.note_loss(self._call.contested)  # This raises Conflict unless the shared objects are unchanged.
+        self._hand_to_ordinary_batch()
 
+    def _hand_to_ordinary_batch(self) -> None:
+        """Let a call that has lost run again, without what this batch has obtained for it."""
+        self.expect_no_retry()  # The next batch would not use this batch's reservation, so `close` has to release it.
+        self._call.ending = Handoff.AGAIN
+        self._call.fresh_revision = None  # The servers may no longer have this revision, so no query may resume there.
+
+    @override
     def close(self) -> None:
         """Give up the read snapshot and the reservation, unless the method has forked and this is the child."""
         if self._call.pid == os.getpid():
             super().close()
 
+    @override
     def _fetch_for_run(self) -> None:
         self._request_for_method(super()._fetch_for_run)
 
@@ -162,6 +164,13 @@ class FastFirstRun:
     def run(self, fast: SingleFetchQuery) -> CallOutcome[Any] | None:
         """Return the query's outcome, or raise its error. None means that it has lost, and may run again.
 
+        The run ends in one of four ways:
+
+        - The method returns on the fast path. Its value is the answer.
+        - The method returns after a batch has taken over. The batch finishes the call.
+        - A request has failed, and has stopped the method. The batch's `finish` raises that request's error.
+        - The method raises an error of its own, which passes through.
+
         fast: The fast path. Only its reads are used, because its own `run` would discard the run at a miss.
         """
         self._fast = fast
@@ -174,26 +183,31 @@ class FastFirstRun:
             try:
                 value = run_once(self._query, transaction, copy_context())
             except BaseException as error:
-                was_stopped = self._batch and self._batch.has_stopped(error)
-                if not was_stopped:
+                is_own_error = self._batch is None or not self._batch.is_from_failed_request(error)
+                if is_own_error:
                     # The runner gets no transaction with an error, and needs this number for `quorate methods`.
                     fast.rows_before_error = rows_read(transaction)
                     raise
-            if self._batch is None:
-                assert self._query.sharing, "only such a call runs once"
-                # The fast path was enough, so the run was short. It has no revision if it has read nothing.
-                self._query.sharing.note_answer(was_long=False)
-                return CallOutcome(value, fast.revision or 0, transaction)
-            self._call.value = value
-            self._batch.finish()
-            return None if self._call.ending is Handoff.AGAIN else self._call.outcome()
+            if self._batch:
+                return self._finish_in(self._batch, value)
+            assert self._query.sharing, "only such a call runs once"
+            self._query.sharing.note_answer(was_long=False)
+            return CallOutcome(value, fast.revision or 0, transaction)  # It has no revision if it has read nothing.
         finally:
             del self._transaction  # The transaction has this object as its source, which would be a reference cycle.
             if self._batch:
-                # The runner takes the query's statistics from the fast path alone.
-                fast.fetches += self._call.fetches
-                fast.waited_s += self._batch.waited_s
-                self._batch.close()
+                self._close(self._batch)
+
+    def _finish_in(self, batch: FirstRunBatch, value: Any) -> CallOutcome[Any] | None:
+        self._call.value = value
+        batch.finish()
+        return None if self._call.ending is Handoff.AGAIN else self._call.outcome()
+
+    def _close(self, batch: FirstRunBatch) -> None:
+        # The runner takes the query's statistics from the fast path alone.
+        self._fast.fetches += self._call.fetches
+        self._fast.waited_s += batch.waited_s
+        batch.close()
 
     def _take_over(self) -> WorkingSet:
         """Continue in a batch because the fast path has raised Restart, and return the new source.
@@ -214,7 +228,7 @@ class FastFirstRun:
 
     @property
     def revision(self) -> int | None:
-        """The revision at which it reads."""
+        """None until the first read has fixed it. A takeover keeps it."""
         return self._source.revision
 
     def get(self, key: str, /) -> bytes | None:

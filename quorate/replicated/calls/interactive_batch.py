@@ -49,7 +49,7 @@ _RETRY_WITHIN_S: Final = 3.0
 class _Loss(NamedTuple):
     """What a block that has lost leaves to the next block of the same thread."""
 
-    place: object
+    call_site: object
     contender: Contender
     """Has the number by which the store knows the owner of the reservation."""
     changed: list[ReadRequest]
@@ -62,10 +62,10 @@ class _Loss(NamedTuple):
 _last_loss: Final[ContextVar[_Loss | None]] = ContextVar("quorate_last_loss", default=None)
 
 
-def _take_last_loss(place: object) -> _Loss | None:
-    """The loss that a new block at this place is retrying, if any."""
+def _take_last_loss(call_site: object) -> _Loss | None:
+    """The loss that a new block at this call site is retrying, if any."""
     last = _last_loss.get()
-    if not last or last.place != place:
+    if not last or last.call_site != call_site:
         return None
     _last_loss.set(None)
     return last if monotonic() - last.at < _RETRY_WITHIN_S else None
@@ -78,8 +78,8 @@ class _BlockContention(Contention):
     tell whether its caller will retry, and reservations that nobody uses would stall a busy row. So:
 
     1. The first block that loses leaves no reservation.
-    2. If the caller's next block at the same place loses over the same rows, the caller is evidently retrying. That
-       block reserves the rows, and waits until its reservation begins before it raises Conflict.
+    2. If the caller's next block at the same call site loses over the same rows, the caller is evidently retrying.
+       That block reserves the rows, and waits until its reservation begins before it raises Conflict.
     3. The block after that takes the reservation over.
 
     The batch releases the reservation at its end if `has_reservation` is set. So the methods here decide what happens
@@ -117,18 +117,18 @@ class _BlockContention(Contention):
 class InteractiveBatch(Batch):
     """The batch of one run that cannot be repeated. Its link must block.
 
-    place: Any value that is equal for a block and its retry.
+    call_site: Any value that is equal for a block and its retry, and differs for other blocks.
     """
 
     contention: _BlockContention
 
-    def __init__(self, link: BatchLink, scope: str, call: MethodCall, place: object) -> None:
-        self._earlier_loss = earlier = _take_last_loss(place)
+    def __init__(self, link: BatchLink, scope: str, call: MethodCall, call_site: object) -> None:
+        self._earlier_loss = earlier = _take_last_loss(call_site)
         cache = InstanceCache(scope)
         if earlier:
             cache.contender = earlier.contender  # The store must see the same owner of the reservation.
         super().__init__(link, cache, [call])
-        self._call, self._contender, self._place, self._began = call, cache.contender, place, monotonic()
+        self._call, self._contender, self._call_site, self._began = call, cache.contender, call_site, monotonic()
         self.waited_s = 0.0
         """How long the block has waited for the cluster."""
         self._is_waiting = False
@@ -284,7 +284,7 @@ class InteractiveBatch(Batch):
         try:
             await self._commit_until_ended(took_s)
         except Conflict:
-            loss = _Loss(self._place, self._contender, self._changed, losses=earlier_losses + 1, at=monotonic())
+            loss = _Loss(self._call_site, self._contender, self._changed, losses=earlier_losses + 1, at=monotonic())
             _last_loss.set(loss)
             if earlier_losses:
                 self.contention.leave_to_retry()

@@ -9,7 +9,16 @@ union, a type alias or the model's config, and only the model knows them all. So
 the value into a blank instance, and have the model write that.
 
 The servers must also be told an *order* (their type `Kind`), which says how to turn what is stored into an *entry*, the
-text under which they index the row. `order_of` finds one by trying the form on sample values.
+text under which they index the row. `order_of` finds one by trying the form on sample values. For example,
+serializers of a `datetime` get these orders:
+
+    the serializer         stores                       order
+    isoformat()            "2031-11-23T16:57:38+02:00"  "datetime", as without a serializer
+    int(timestamp())       1953212258                   "plain"
+    "%d.%m.%Y"             "23.11.2031"                 "plain"
+    "%d.%m.%Y %H:%M %z"    "23.11.2031 16:57 +0200"     "time:%d.%m.%Y %H:%M %z", which goes by the instant
+    timestamp()            1953212258.789012            "json"
+    encrypts it anew       another text each time       none, so `order_of` raises UnindexableError
 """
 
 from __future__ import annotations
@@ -62,68 +71,71 @@ _SPELLINGS: Final = {
 """For each directive of `strftime`, a pattern for what it makes of that moment."""
 
 
+class UnindexableError(Exception):
+    """The servers cannot index what a model stores for a field.
+
+    It is no ValueError, because that means here that a serializer refuses one value.
+    """
+
+
 def is_converted(model: Any, name: str) -> bool:
     """Whether anything may change how a model stores a field. If not, lookups save the cost of calling a form."""
     schema = model.__pydantic_core_schema__
     if not isinstance(schema, dict):
         return True  # The model refers to a class that is not defined yet, so we cannot tell.
     has_own_dump = not model.model_dump.__module__.startswith(("pydantic.", "sqlmodel."))
-    # That setting can make Pydantic write dates and times as numbers, without a serializer in the field's schema.
-    if has_own_dump or "ser_json_temporal" in model.model_config:
+    may_write_times_as_numbers = "ser_json_temporal" in model.model_config
+    if has_own_dump or may_write_times_as_numbers:
         return True
-    # The field's own schema is under its name, somewhere in the model's. We do not follow a reference from there to
-    # another schema, but assume that it may have a serializer.
-    parts_of_field = (part for holder in _dicts_in(schema) for part in _dicts_in(holder.get(name)))
-    return any("serialization" in part or "schema_ref" in part for part in parts_of_field)
+    # The field's own schema is under its name, somewhere in the model's.
+    field_schemas = [holder[name] for holder in _dicts_in(schema) if name in holder]
+    # We do not follow a reference to another schema, but assume that it may have a serializer.
+    return any("serialization" in part or "schema_ref" in part for part in _dicts_in(field_schemas))
 
 
-def form_of(model: Any, name: str, value_class: Any) -> Form | None:
-    """Return the form of a model's field, or None if the model's own `model_dump` stores it under another name.
-
-    A serializer that refuses our sample raises ValueError. That proves nothing, so the field then gets a form too.
-    """
-    with suppress(ValueError):
+def form_of(model: Any, name: str, value_class: Any) -> Form:
+    """Return the form of a model's field, or raise UnindexableError."""
+    with suppress(ValueError):  # A serializer that refuses our sample proves nothing.
         tree = _dumped(model, name, _sample(value_class))
         if tree and name not in tree:  # An empty tree only means that the model leaves this sample out.
-            return None
+            raise UnindexableError("the model's own `model_dump` stores the field under another name")
     return partial(_written, model, name)
 
 
-def item_form_of(model: Any, name: str, value_class: Any, collection: type) -> Form | None:
-    """How a model stores each item of a field. None if it does not store them as a list."""
+def item_form_of(model: Any, name: str, value_class: Any, collection: type) -> Form:
+    """Return the form of each item of a field that holds a collection, or raise UnindexableError."""
 
     def form(item: Any) -> Any:
-        # We write a collection with only this item. None is no real item, but stands for a field without a collection.
-        stored = [None] if item is None else _written(model, name, collection([item]))
-        return stored[0] if type(stored) is list and len(stored) == 1 else OMITTED
+        if item is None:  # This is no real item, but stands for a field that has None instead of a collection.
+            return None
+        stored = _written(model, name, collection([item]))
+        is_list_of_one = type(stored) is list and len(stored) == 1
+        return stored[0] if is_list_of_one else OMITTED
 
     with suppress(ValueError):
         if form(_sample(value_class)) is OMITTED:
-            return None
+            raise UnindexableError("the model does not store the items as a list")
     return form
 
 
-def order_of(form: Form, value_class: Any, usual: Kind) -> Kind | None:
-    """Return the order in which the servers can index a form, as far as a sample shows.
+def order_of(form: Form, value_class: Any, usual: Kind) -> Kind:
+    """Return the order in which the servers can index a form, as far as a sample shows, or raise UnindexableError.
 
-    usual: The order that the field would have without a serializer. Some classes have their own, such as "uuid". The
-        other orders are "plain" for a bool, an int or a text, "time:" with a format of `strftime`, and "json".
+    usual: The order that the field would have without a serializer, such as "uuid".
 
     Equal values must get equal entries, or a lookup would miss rows. So we write the sample and an equal value, and
     take the first of the usual order, "plain" and a "time:" order that gives both results the same entry.
 
     The last resort is "json", which asks only that the very same sample is always written alike. With that order, one
-    instant may have different entries in different time zones. The result is None if even that fails, as when a
-    serializer encrypts the value anew each time.
+    instant may have different entries in different time zones.
     """
     sample = _sample(value_class)
     try:
         stored, stored_again = form(sample), form(sample)
         is_repeatable = stored == stored_again
-        # If the form shows the time zone, one instant has several spellings. The equal value is then the same instant
-        # in another zone. A form that ignores the zone would fail that test in every order, so it is spared.
-        shows_zone = sample is _MOMENT and form(_MOMENT.replace(tzinfo=_EAST)) != stored
-        stored_equal = form(_MOMENT.astimezone(_EAST)) if shows_zone else stored_again
+        stored_equal = stored_again
+        if sample is _MOMENT and _shows_zone(form, stored):
+            stored_equal = form(_MOMENT.astimezone(_EAST))  # 06:05+02:00 is the same instant as the sample's 04:05Z.
     except ValueError:  # The serializer refuses our sample.
         return _order_by_spares(form, value_class, usual)
     if stored is OMITTED:
@@ -135,11 +147,22 @@ def order_of(form: Form, value_class: Any, usual: Kind) -> Kind | None:
         time_order = _time_order(form) if sample is _MOMENT else None
         if time_order and _has_one_entry(time_order, stored, stored_equal):
             return time_order
-    return "json" if is_repeatable and _has_one_entry("json", stored) else None
+    if is_repeatable and _has_one_entry("json", stored):
+        return "json"
+    raise UnindexableError("no order gives the sample the same entry each time")
+
+
+def _shows_zone(form: Form, stored_in_utc: Any) -> bool:
+    """Whether a form writes 04:05+02:00 differently from 04:05Z.
+
+    A form that drops the zone writes one instant as 04:05 or as 06:05. No order could make those equal, so we do not
+    ask that of it.
+    """
+    return bool(form(_MOMENT.replace(tzinfo=_EAST)) != stored_in_utc)
 
 
 def _time_order(form: Form) -> Kind | None:
-    """The order for times in a format of the program's own. If it writes "23.11.2031", the format is "%d.%m.%Y"."""
+    """Read the format off a form's text: "23.11.2031 16:57 +0200" gives the order "time:%d.%m.%Y %H:%M %z"."""
     text = form(_TELLING_MOMENT)
     if not isinstance(text, str):
         return None

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from actors.raft.apply.replays import Replays
     from actors.raft.core.configuration import Server
     from actors.raft.core.core import RaftCore
-    from actors.raft.core.leader import PeerProgress
+    from actors.raft.core.peer_progress import PeerProgress
     from actors.raft.disk import Disk
     from actors.raft.parts import RaftParts
     from storage.kv.state.keyspace import Keyspace

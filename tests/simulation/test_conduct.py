@@ -11,8 +11,9 @@ import pytest
 from actors.raft.core.core import TermCheck
 from actors.raft.core.election import Election
 from actors.raft.core.engine import Engine
-from actors.raft.core.leader import Leader, PeerProgress
+from actors.raft.core.leader import Leader
 from actors.raft.core.messages import VoteRequest
+from actors.raft.core.peer_progress import PeerProgress
 from actors.raft.core.state import RaftState
 from actors.raft.core.transfer import Transfer
 from tests.simulation.invariants import Invariant

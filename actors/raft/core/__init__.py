@@ -5,6 +5,8 @@
 - state.py, messages.py: the state that these files share, and Raft's messages
 - election.py, transfer.py: electing a leader, and handing the leadership over
 - leader.py, follower.py: the two sides of log replication
+- peer_progress.py: what a leader knows of each peer
+- deferred_appends.py: delays a lone entry for the peers that its commit does not need
 - follower_commit.py: how a follower commits the entries that it and the leader have synced
 - entries.py, journal.py: the format of an entry, and the log in memory
 - reads.py: linearizable reads by ReadIndex

@@ -69,7 +69,7 @@ class Follower:
     def want_commits(self, until: float) -> None:
         """Ask the leader to send entries and commits without delay until then, because clients read locally here.
 
-        The first request is sent at once, and the replies to heartbeats repeat it (leader.py, rule 10).
+        The first request is sent at once, and the replies to heartbeats repeat it (leader.py, `_tell_commit`).
         """
         state = self._state
         is_new = state.commits_wanted_until <= state.now

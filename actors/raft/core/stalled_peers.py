@@ -14,17 +14,18 @@ by its acknowledgements. That needs no report from the peer, so it works with ev
 5. A peer stays stalled until it keeps up again. An occasional acknowledgement is not enough.
 6. A pause for lack of memory (actors/raft/memory/flow_control.py) may take ``CHUNK_S`` too.
 
-`look` keeps two times in each peer's `Lag` (leader.py). `idle_s` is how long the peer has lacked a committed entry and
-stored nothing. `behind_s` is how long it has been working towards its `goal`, which is the commit index at the time
-when it reached its previous goal. So a peer that stores steadily but too slowly has a low `idle_s` and a growing
-`behind_s`.
+`look` keeps two times in each peer's `Lag` (peer_progress.py). `idle_s` is how long the peer has lacked a committed
+entry and stored nothing. `behind_s` is how long it has been working towards its `goal`, which is the commit index at
+the time when it reached its previous goal. So a peer that stores steadily but too slowly has a low `idle_s` and a
+growing `behind_s`.
 """
 
 from math import inf
 from typing import Final
 
 from actors.raft.core.entries import NO_OP
-from actors.raft.core.leader import Lag, Leader, PeerProgress
+from actors.raft.core.leader import Leader
+from actors.raft.core.peer_progress import Lag, PeerProgress
 from actors.raft.core.snapshots import SnapshotSender
 from actors.raft.core.state import RaftState
 from actors.raft.core.stuck_disk import STUCK_TIMEOUTS

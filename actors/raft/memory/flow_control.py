@@ -9,7 +9,7 @@ has enough. Rules:
 2. It first takes an allowance of entries beyond that work. So small writes continue even if a majority is short.
 3. While it pauses, it drops the appends that would extend its log, as if they were lost. The leader's window fills, so
    the leader sends only probes. The first probe after the pause shows what is missing
-   (actors/raft/core/leader.py, rules 4 and 5).
+   (actors/raft/core/leader.py, `_replicate` and `_probe`).
 4. It tells the leader of the pause, so that the leader does not take it for a hung disk
    (actors/raft/core/stalled_peers.py).
 5. A leader's whole window can arrive in one turn, before any measurement. So each measurement also says how many bytes

@@ -10,8 +10,9 @@ from actors.raft.core.core import TermCheck
 from actors.raft.core.engine import Engine
 from actors.raft.core.follower import Follower
 from actors.raft.core.journal import Journal
-from actors.raft.core.leader import Leader, PeerProgress
+from actors.raft.core.leader import Leader
 from actors.raft.core.messages import Append, AppendReply, Heartbeat, HeartbeatReply
+from actors.raft.core.peer_progress import PeerProgress
 from storage.disk.log_table import Entry
 from tests.simulation.mutations.table import Patch, Table
 

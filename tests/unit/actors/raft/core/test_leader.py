@@ -7,8 +7,8 @@ from copy import deepcopy
 import pytest
 
 from actors.raft.core import leader as leader_module
-from actors.raft.core.leader import PeerProgress
 from actors.raft.core.messages import Append, AppendReply, Heartbeat, HeartbeatReply
+from actors.raft.core.peer_progress import PeerProgress
 from tests.unit.actors.raft.core_harness import Letter, Stage
 
 
@@ -164,7 +164,7 @@ def test_answers_of_a_removed_peer_do_not_count() -> None:
 
 
 def test_a_peer_counts_for_what_it_has_left(caplog: pytest.LogCaptureFixture) -> None:
-    """Its data directory was put back from an older copy: its log ends before what it has acknowledged (rule 8)."""
+    """Its data directory was put back from an older copy: its log ends before what it has acknowledged."""
     stage = Stage()
     stage.elect("s0")
     stage.propose("s0", 3)
@@ -201,7 +201,7 @@ def test_a_refusal_from_before_takes_nothing_back(caplog: pytest.LogCaptureFixtu
 
 
 def test_a_copy_with_a_longer_log_of_an_earlier_term_is_sent_the_rest_too() -> None:
-    """It ends behind what it has acknowledged, and is not the leader's log there: that counts for nothing (rule 8)."""
+    """It ends behind what it has acknowledged, and is not the leader's log there: that counts for nothing."""
     stage = Stage()
     stage.elect("s0")
     stage.cut_off.add("s0")

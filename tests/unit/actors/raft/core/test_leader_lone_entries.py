@@ -1,4 +1,4 @@
-"""Which peers a leader lets wait for a lone entry (actors/raft/core/leader.py)."""
+"""Which peers a leader lets wait for a lone entry (actors/raft/core/deferred_appends.py)."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def test_who_does_not_answer_is_overtaken() -> None:
         stage.cut_off = set()
         stage.pass_time(0.5)
         for _ in range(8):
-            # As quick as before: rule B forgets the one that was late.
+            # As quick as before: the moving average forgets the one that was late.
             stage.propose("s0")
             stage.settle()
 

@@ -59,8 +59,8 @@ async def why_not_restorable(target: Target, scratch: Scratch, state: tuple[str,
         lease = decode(stored.data, str(target)) if stored else None
         if why := _why_no_base(lease, await recent_backups(target)):
             return why
-        reaches = lease.shipped if lease else 0
-        async with fetched(target, scratch, reaches=reaches, buffer_bytes=TRIAL_BUFFER_BYTES) as found:
+        last_shipped = lease.shipped if lease else 0
+        async with fetched(target, scratch, last_shipped=last_shipped, buffer_bytes=TRIAL_BUFFER_BYTES) as found:
             await in_thread(lambda: _read_through(found))
     except TargetError:  # This is a BackupError too, so it has to get past the next clause.
         raise

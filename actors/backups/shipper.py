@@ -52,7 +52,7 @@ from actors.backups.shipping import (
     Step,
 )
 from actors.backups.spool import ASK_TIMEOUT_S, LocalReplica
-from actors.backups.uncommitted import next_segment
+from actors.backups.uncommitted import NoSegment, next_segment
 from actors.config import NodeConfig
 from actors.identity import Identity
 from actors.raft.apply.changes import ChangeBatch, ChangeBatchRequest, ChangesWaiting, Preview, PreviewRequest
@@ -188,8 +188,9 @@ class ShipperActor(Actor):
         try:
             if not (preview := await self._preview_of(msg)):
                 return Json("this server has not finished applying its log")
-            # `_ship_uncommitted` returns a reason if the writes do not fit, and that becomes the answer None.
-            return Json(None if preview.frames and await self._ship_uncommitted(preview) else "")
+            if preview.frames and await self._ship_uncommitted(preview) is NoSegment.DOES_NOT_FIT:
+                return Json(None)
+            return Json("")
         except (BackupError, QuorateError, AskError) as error:
             return Json(f"the last entries of this server's log have not been shipped yet: {error}")
 
@@ -205,14 +206,13 @@ class ShipperActor(Actor):
             self._preview = (await self.context.ref("raft").ask(request, timeout_s=ASK_TIMEOUT_S)).value
         return self._preview if is_current(self._preview) else None
 
-    async def _ship_uncommitted(self, preview: Preview) -> str:
-        """Upload the previewed writes, one segment at a time. Returns why they do not fit onto the log, or "".
+    async def _ship_uncommitted(self, preview: Preview) -> NoSegment:
+        """Upload the previewed writes, one segment at a time, and return why no further segment follows.
 
         The log's end is read back after each segment, because the survivor is about to give up the only other copy.
         """
         number = 0
-        # `next_segment` returns a text when there is nothing more to put. After a lost race, it sees the winner's
-        # segment.
+        # After a lost race, `next_segment` sees the winner's segment.
         while isinstance(step := next_segment(await self._find(number, None), preview), Segment):
             number, data = step.number, step.encode()
             with suppress(LostRaceError):

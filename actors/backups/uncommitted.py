@@ -9,20 +9,26 @@ old majority may also have committed other entries in their place, and then the 
 So a survivor ships these entries only as its last act before it gives up its data, and labels their frames as
 `Uncommitted`.
 
-A `Preview` has the frames that the entries would add to the store, and the term of the last write among them. A
-`LogEnd` describes the last segment at the target, whose `uncommitted` is set if a survivor has shipped such entries
-before. Revisions mean the same writes on two servers if the last writes have the same term, because a term has only one
-leader.
+For example, a survivor has applied its log up to revision 10, and has two more entries of term 3:
+
+    its `Preview`       the frames that these entries would add, 10 to 12 and 12 to 14, and their last write's term, 3
+    the `LogEnd`        the target's last segment, which has the number 7 and reaches revision 10
+    segment 8           gets the first frame, with the label Uncommitted(after=10, revision=12, term=3)
+    segment 9           gets the second frame, with the label Uncommitted(after=10, revision=14, term=3)
+
+A second survivor finds that label in its `LogEnd`. If its own last write is of term 3 too, the revisions mean the same
+writes on both servers, because a term has only one leader. So it ships only what it has beyond revision 14.
 """
 
 from __future__ import annotations
 
+from enum import Enum, auto
 from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
 from actors.origin import TERMS
-from storage.backup.segments import Segment, Uncommitted
+from storage.backup.segments import Frame, Segment, Uncommitted
 
 if TYPE_CHECKING:
     from actors.backups.shipping import LogEnd
@@ -32,37 +38,47 @@ SUCCESSOR_LACKS: Final = "the successor is missing writes of this cluster"
 DOES_NOT_FIT: Final = "the last entries of this server's log cannot be added to the changes at the backup target"
 
 
-def next_segment(end: LogEnd, preview: Preview) -> Segment | str:
-    """The segment that adds the next previewed frame to the target's log.
+class NoSegment(Enum):
+    """Why a survivor ships no further segment."""
 
-    The shipper uploads it and calls again, until it gets a text. That is "" if nothing more has to be shipped, and
-    DOES_NOT_FIT if the writes cannot be added.
-    """
-    write, earlier = preview.last_write, end.uncommitted
+    NOTHING_LEFT = auto()
+    """The target has the survivor's writes, or those that have replaced them."""
+    DOES_NOT_FIT = auto()
+    """The writes cannot be added to the target's log, so the survivor has to keep its data."""
+
+
+def next_segment(end: LogEnd, preview: Preview) -> Segment | NoSegment:
+    """The segment that adds the next previewed frame to the target's log. The shipper uploads it, and calls again."""
+    own_term, shipped = preview.last_write.term, end.uncommitted
     if end.cluster_id != preview.cluster_id:
-        return DOES_NOT_FIT
-    if earlier and earlier.term != write.term:
-        # As in an election, the log with the later term wins.
-        return "" if earlier.term > write.term else DOES_NOT_FIT
+        return NoSegment.DOES_NOT_FIT
+    if shipped and shipped.term > own_term:
+        return NoSegment.NOTHING_LEFT  # Another survivor's writes are of a later term, so they win, as in an election.
+    if shipped and shipped.term < own_term:
+        return NoSegment.DOES_NOT_FIT  # Our writes would win, but what another survivor has shipped cannot be undone.
     frames = [frame for frame in preview.frames if frame.revision > end.revision]
     if not frames:
-        return ""
-    if not earlier and end.term > preview.last_term:
-        # The last segment is from a leader whose term is later than any in this server's log. If `end.entry` is set,
-        # that leader has shipped all changes up to an entry of its own term.
-        if end.entry:
-            return ""  # A later leader has committed or replaced these entries, and the target has the outcome.
-        # Otherwise the target's log must not reach into the previewed revisions, as it may have other writes there.
+        return NoSegment.NOTHING_LEFT
+    is_from_later_leader = not shipped and end.term > preview.last_term
+    if is_from_later_leader:
+        has_shipped_own_term = end.entry > 0  # It has shipped all changes up to an entry of its own term.
+        if has_shipped_own_term:
+            return NoSegment.NOTHING_LEFT  # It has committed or replaced our entries, and the target has the outcome.
         if end.revision > preview.frames[0].after:
-            return DOES_NOT_FIT
-    # The frames must follow on from the log without a gap.
-    if frames[0].after > end.revision or any(frame.kind != "changes" for frame in frames):
-        return DOES_NOT_FIT
-    label = Uncommitted(earlier.after if earlier else end.revision, frames[0].revision, write.term)
-    frame = replace(frames[0], is_undated=True, uncommitted=label)
-    # Adding TERMS gives a term that no election of the old cluster reaches, and no leader continues a log that ends in
-    # a higher term than its own. So if the old cluster returns after all, its leader starts again from a full backup.
-    return Segment(end.number + 1, end.cluster_id, write.term + TERMS, [frame], end.awaits_base)
+            return NoSegment.DOES_NOT_FIT  # The target may have other writes under the previewed revisions.
+    leaves_gap = frames[0].after > end.revision or any(frame.kind != "changes" for frame in frames)
+    if leaves_gap:
+        return NoSegment.DOES_NOT_FIT
+    label = Uncommitted(after=shipped.after if shipped else end.revision, revision=frames[0].revision, term=own_term)
+    return _segment_after(end, replace(frames[0], is_undated=True, uncommitted=label), own_term)
+
+
+def _segment_after(end: LogEnd, frame: Frame, own_term: int) -> Segment:
+    # No leader continues a log that ends in a higher term than its own, and TERMS is more elections than a cluster ever
+    # holds. So if the old cluster returns after all, its leader starts again from a full backup.
+    unreachable_term = own_term + TERMS
+    # If the log has an earlier gap that only a new full backup can repair, each segment repeats that in `awaits_base`.
+    return Segment(end.number + 1, end.cluster_id, unreachable_term, [frame], awaits_base=end.awaits_base)
 
 
 def is_restored(write: LastWrite, revision: int, uncommitted: Uncommitted | None) -> bool:

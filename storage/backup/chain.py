@@ -8,8 +8,19 @@ and each frame leads from the revision `after` to `revision`. There are three ki
     break      declares a gap, whose changes are unknown
     takeover   says that the founders of a new cluster have restored revision `after` of the cluster `parent`
 
-The caller shows a `Walk` every frame from the base's first segment on, and applies those that it `takes`. This module
-does no I/O, and knows a state only by its cluster and its revision. The rules are:
+The caller shows a `Walk` every frame from the base's first segment on, and applies those that it `takes`. It must stop
+once `next_at` is set, because the walk has then met a frame that is too late. This is a walk up to 10:30, from a base
+of cluster A at revision 20:
+
+    time    cluster   frame                          the walk
+    09:59   A         changes 15 to 20               skips it, because the base has these changes
+    10:01   A         changes 20 to 26               takes it
+    10:02   A         break 26 to 30                 stays at 26, and sets `broken_at`
+    10:03   A         changes 30 to 31               stays at 26
+    10:20   B         takeover of A's 26, to 90      takes it, and resets `broken_at`
+    10:40   B         changes 90 to 95               sets `next_at`, and ends at B's revision 90
+
+This module does no I/O, and knows a state only by its cluster and its revision. The rules are:
 
 1. A frame is taken if its range includes the revision that the walk has reached. A frame whose changes are in the
    state already is skipped.
@@ -59,55 +70,71 @@ class Walk:
         self.next_at: float | None = None
         """The time of the first frame that is too late. The walk has ended if it is set."""
         self.is_next_undated = False
-        """Whether that frame's changes have lost their times, so that some of them may not be too late after all."""
+        """Whether some of that frame's changes may not be too late after all. An *undated* frame says only that its
+        changes were made between its `since` and its `at`, because their exact times were lost."""
         self.broken_at: float | None = None
         """The time of the first frame that does not lead on from here. A later frame that is taken resets it."""
         self.other_base: str | None = None
         """Set by a takeover whose founders have restored another state (rule 3). It is the name of their base, or ""
         if they began with an empty store. A later frame that is taken resets it."""
         self._head, self._until = head, until
-        self._is_placed = base is None or base.log_from > 0
+        self._knows_first_segment = base is None or base.log_from > 0
         """Whether it is known at which segment this walk's log begins. If not, the caller may begin too early."""
-        self._is_cut = False
+        self._is_after_break = False
         """Whether the walk's cluster has declared a gap since the last frame that was taken (rule 2)."""
 
     def takes(self, cluster_id: str, frame: Frame) -> bool:
         """Look at the next frame, which the cluster `cluster_id` wrote, and return whether it must be applied."""
         # After a declared gap, the later frames of the walk's own cluster count as those of a stranger.
-        is_own = cluster_id == self.cluster_id and not self._is_cut
-        if is_own and self._has(frame):
+        is_own = cluster_id == self.cluster_id and not self._is_after_break
+        if is_own and self._includes(frame):
             # A walk that has not moved is still at its base, which includes this frame. So the earlier frames that did
             # not fit are older than the base too, and do not break the chain.
             if not self.has_moved:
                 self.broken_at = self.other_base = None
             return False
         is_successor = frame.kind == "takeover" and (frame.parent, frame.after) == (self.cluster_id, self.revision)
-        if not (self._is_placed or self.has_moved or is_own or is_successor) and frame.at < self._head.made_at:
-            return False  # The caller has begun too early, and this frame is of a cluster from before the base.
-        if frame.at > self._until:
-            # The changes of an undated frame were made at some time between `since` and `at`.
-            self.next_at, self.is_next_undated = frame.at, frame.is_undated and frame.since < self._until
+        is_stranger = not (is_own or is_successor)
+        if is_stranger and self._is_before_base(frame):
             return False
-        if is_successor or (is_own and frame.kind == "changes" and frame.after <= self.revision):
-            self.cluster_id, self.revision, self.moment = cluster_id, frame.revision, max(self.moment, frame.at)
-            self.has_moved, self._is_cut, self.sweeps = True, False, frame.sweeps
-            self.uncommitted = frame.uncommitted
-            self.broken_at = self.other_base = None
+        if frame.at > self._until:
+            self.next_at = frame.at
+            self.is_next_undated = frame.is_undated and frame.since < self._until
+            return False
+        is_continuation = is_own and frame.kind == "changes" and frame.after <= self.revision
+        if is_continuation or is_successor:
+            self._move_past(cluster_id, frame)
             return True
-        # The frame does not lead on from here.
+        self._note_gap(frame, is_own=is_own)
+        return False
+
+    def _is_before_base(self, frame: Frame) -> bool:
+        """Whether we see a stranger's frame only because the caller has begun to read too early."""
+        if self._knows_first_segment or self.has_moved:
+            return False
+        return frame.at < self._head.made_at
+
+    def _move_past(self, cluster_id: str, frame: Frame) -> None:
+        self.cluster_id, self.revision = cluster_id, frame.revision
+        self.moment = max(self.moment, frame.at)
+        self.sweeps, self.uncommitted = frame.sweeps, frame.uncommitted
+        self.has_moved, self._is_after_break = True, False
+        self.broken_at = self.other_base = None
+
+    def _note_gap(self, frame: Frame, *, is_own: bool) -> None:
+        """Note a frame that does not lead on from here."""
         if is_own and frame.kind == "break":
-            self._is_cut = True
+            self._is_after_break = True
         if self.broken_at is None:
             self.broken_at = frame.at
         if frame.kind == "takeover":
             self.other_base = frame.base
-        return False
 
     def extend(self, until: float) -> None:
         """Let the walk go on to a later time."""
         self._until, self.next_at = until, None
 
-    def _has(self, frame: Frame) -> bool:
+    def _includes(self, frame: Frame) -> bool:
         """Whether the state already includes a frame of its own cluster."""
         if frame.kind == "changes":
             # A large delete can begin without a revision of its own. So a frame with the state's revision is still
@@ -121,17 +148,19 @@ class Walk:
 def bases_until(backups: Sequence[Backup], until: float) -> list[Backup]:
     """The good backups that were made by a time, as their names tell, the latest last.
 
-    A backup is good if it was read with a quorum, from a copy that was not in doubt. The backups that servers write are
-    numbered in their true order. So if number 7 is dated 10:05 and number 8 is dated 10:00, both count as made at
-    10:05. A date is passed on like that only up to the time at which the target stored the file, because one date in
-    the future would otherwise hide all later backups.
+    A backup is *good* unless it was read without a quorum, or while the replicas' stores differed.
+
+    The backups that servers write are numbered in their true order, so none counts as older than one with a lower
+    number. If number 7 is dated 10:05 and number 8 is dated 10:00, both count as made at 10:05. But if a wrong clock
+    has dated number 7 next year, that would hide all later backups. So for those, we date number 7 no later than the
+    time at which the target stored its file.
     """
-    chosen, reached = [], -inf
+    chosen, not_before = [], -inf
     for backup in backups:
-        if backup.is_good and max(backup.made_at, reached) <= until:
+        if backup.is_good and max(backup.made_at, not_before) <= until:
             chosen.append(backup)
         if backup.number:
-            reached = max(reached, min(backup.made_at, backup.entry.modified_at))
+            not_before = max(not_before, min(backup.made_at, backup.entry.modified_at))
     return chosen
 
 
@@ -144,16 +173,20 @@ def first_number(base: Backup | None, backups: Sequence[Backup]) -> int:
 
 
 def tail_number(backups: Sequence[Backup]) -> int:
-    """The first segment that a restore of the latest state needs."""
+    """The first segment that a restore of the latest state needs.
+
+    Such a restore begins with the latest backup even if that is not good, and never falls back on an older one for that
+    reason. So unlike `bases_until`, this does not look at `is_good`.
+    """
     return first_number(backups[-1] if backups else None, backups)
 
 
-def last_number(parts: Sequence[Part], backups: Sequence[Backup], reaches: int = 0) -> int:
+def last_number(parts: Sequence[Part], backups: Sequence[Backup], last_shipped: int = 0) -> int:
     """The last segment that is known to have been written, even if it is missing now.
 
-    parts: the log's files. reaches: the last segment that the ownership lease names.
+    parts: the log's files. last_shipped: the last segment that the ownership lease names.
     """
-    return max([reaches, *(part.last for part in parts), *(backup.log_from - 1 for backup in backups)])
+    return max([last_shipped, *(part.last for part in parts), *(backup.log_from - 1 for backup in backups)])
 
 
 def moment_text(at: float) -> str:

@@ -48,11 +48,11 @@ class Inspection(Struct):
     notes: list[str] = []
 
 
-async def inspect(target: Target, scratch: Scratch, reaches: int = 0) -> Inspection:
+async def inspect(target: Target, scratch: Scratch, last_shipped: int = 0) -> Inspection:
     """Verify each backup and the log. It blocks the loop. Raises TargetError.
 
     scratch: opens an empty temporary file.
-    reaches: the last segment that the ownership lease names, which shows whether the end of the log is missing.
+    last_shipped: the last segment that the ownership lease names, which shows whether the end of the log is missing.
     """
     result, log, backups = Inspection(), LogReader(target), backups_in(await target.entries())
     latest = next((backup for backup in reversed(backups) if backup.is_good), None)
@@ -67,7 +67,7 @@ async def inspect(target: Target, scratch: Scratch, reaches: int = 0) -> Inspect
                 raise
             _note_lost_key(result, error)
     await log.list()
-    last = last_number(log.parts, backups, reaches)
+    last = last_number(log.parts, backups, last_shipped)
     # Old backups outlive their log, so reading begins at the oldest file of the log. But the latest base needs all
     # segments after it, so reading begins earlier if the first of those are missing.
     number = min([first_number(latest, backups), *(part.first for part in log.parts)])

@@ -124,13 +124,13 @@ class ReplayedBackup:
 
 @asynccontextmanager
 async def replayed(
-    target: Target, scratch: Scratch, at: float | None = None, reaches: int = 0
+    target: Target, scratch: Scratch, at: float | None = None, last_shipped: int = 0
 ) -> AsyncIterator[ReplayedBackup]:
     """The latest state at a target, or the last one up to a time. Raises BackupError, and the files' OSError.
 
-    reaches: the last segment that the ownership lease names. Without it, a missing end of the log cannot be told.
+    last_shipped: the last segment that the ownership lease names, which shows whether the end of the log is missing.
     """
-    async with fetched(target, scratch, at, reaches) as found:
+    async with fetched(target, scratch, at, last_shipped) as found:
         if isinstance(state := found.read(), Overlaid) and found.is_replayed:
             with scratch() as file:
                 with _reading_base():
@@ -148,7 +148,7 @@ async def fetched(
     target: Target,
     scratch: Scratch,
     at: float | None = None,
-    reaches: int = 0,
+    last_shipped: int = 0,
     on_progress: OnProgress = lambda *_: None,
     *,
     buffer_bytes: float = inf,
@@ -163,7 +163,9 @@ async def fetched(
             try:
                 # Only the segments after the latest base are listed now, because most restores need no others.
                 await log.list(tail_number(backups))
-                found = await _Replay(target, log, backups, scratch, at, reaches, on_progress=on_progress).find(files)
+                found = await _Replay(target, log, backups, scratch, at, last_shipped, on_progress=on_progress).find(
+                    files
+                )
             except BrokenLogError, TargetError:
                 before, backups = backups, await recent_backups(target, at)
                 if backups == before or attempt == TRIES:
@@ -275,14 +277,14 @@ class _Replay:
         backups: list[Backup],
         scratch: Scratch,
         at: float | None,
-        reaches: int,
+        last_shipped: int,
         *,
         on_progress: OnProgress,
     ) -> None:
         self._on_progress = on_progress
         self._target, self._log, self._backups, self._scratch = target, log, backups, scratch
         self._until = inf if at is None else at
-        self._last = last_number(log.parts, backups, reaches)
+        self._last = last_number(log.parts, backups, last_shipped)
         self._bases: dict[str, Backup | None] = {"": None}
         """The bases that have not been tried, by name and the latest last. "" stands for the empty store before the
         log."""

@@ -58,11 +58,13 @@ class Timeline:
     """One pass over a target, up to the time `until` or to the log's end.
 
     scratch: opens an empty temporary file.
-    reaches: the last segment that the ownership lease names, which shows whether the end of the log is missing.
+    last_shipped: the last segment that the ownership lease names, which shows whether the end of the log is missing.
     """
 
-    def __init__(self, target: Target, scratch: Scratch, observer: Observer, until: float | None, reaches: int) -> None:
-        self._target, self._scratch, self._observer, self._reaches = target, scratch, observer, reaches
+    def __init__(
+        self, target: Target, scratch: Scratch, observer: Observer, until: float | None, last_shipped: int
+    ) -> None:
+        self._target, self._scratch, self._observer, self._last_shipped = target, scratch, observer, last_shipped
         self._until = inf if until is None else until
         self.gaps: list[Gap] = []
         self._log = LogReader(target)
@@ -95,7 +97,7 @@ class Timeline:
         """Show the observer the state at the start, and list what comes after it."""
         self._backups = await recent_backups(self._target, since)
         try:
-            async with fetched(self._target, self._scratch, since, self._reaches) as found:
+            async with fetched(self._target, self._scratch, since, self._last_shipped) as found:
                 await self._resume(found)
         except BrokenLogError as error:
             raise (TooEarlyError(str(error), error.moment) if error.moment else self._too_early()) from None
@@ -182,7 +184,7 @@ class Timeline:
     async def _cross_to_takeover(self, takeover: Segment) -> bool:
         """Go on from the state that a takeover's founders began with. Returns False if that cannot be restored."""
         try:
-            async with fetched(self._target, self._scratch, takeover.frames[0].at, self._reaches) as found:
+            async with fetched(self._target, self._scratch, takeover.frames[0].at, self._last_shipped) as found:
                 if found.head.cluster_id != takeover.cluster_id:
                     return False
                 self._note_gap(found.head)

@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from actors.backups.shipping import LogEnd
-from actors.backups.uncommitted import DOES_NOT_FIT, is_restored, next_segment
+from actors.backups.uncommitted import NoSegment, is_restored, next_segment
 from actors.raft.apply.changes import LastWrite, Preview
 from storage.backup.segments import Frame, Uncommitted
 
@@ -19,19 +19,19 @@ def test_each_frame_is_shipped_once_and_names_the_last_committed_revision(end):
 
     assert (first.number, second.number) == (8, 9)
     assert LogEnd.of(second).uncommitted == Uncommitted(end.revision, 14, 3)
-    assert next_segment(LogEnd.of(second), PREVIEW) == ""
+    assert next_segment(LogEnd.of(second), PREVIEW) is NoSegment.NOTHING_LEFT
 
 
 @pytest.mark.parametrize(
     ("fields", "outcome"),
     [
-        ({"revision": 14}, ""),
-        ({"term": 4, "entry": 49, "revision": 11}, ""),
-        ({"revision": 11, "uncommitted": Uncommitted(10, 11, 4)}, ""),
-        ({"revision": 20, "uncommitted": Uncommitted(10, 20, 2)}, DOES_NOT_FIT),
-        ({"term": 4, "revision": 11}, DOES_NOT_FIT),
-        ({"revision": 9}, DOES_NOT_FIT),
-        ({"cluster_id": "new"}, DOES_NOT_FIT),
+        ({"revision": 14}, NoSegment.NOTHING_LEFT),
+        ({"term": 4, "entry": 49, "revision": 11}, NoSegment.NOTHING_LEFT),
+        ({"revision": 11, "uncommitted": Uncommitted(10, 11, 4)}, NoSegment.NOTHING_LEFT),
+        ({"revision": 20, "uncommitted": Uncommitted(10, 20, 2)}, NoSegment.DOES_NOT_FIT),
+        ({"term": 4, "revision": 11}, NoSegment.DOES_NOT_FIT),
+        ({"revision": 9}, NoSegment.DOES_NOT_FIT),
+        ({"cluster_id": "new"}, NoSegment.DOES_NOT_FIT),
     ],
 )
 def test_two_histories_are_never_mixed(fields, outcome):
@@ -39,7 +39,7 @@ def test_two_histories_are_never_mixed(fields, outcome):
 
 
 def test_an_uncommitted_restore_needs_a_person():
-    assert next_segment(END, replace(PREVIEW, frames=[Frame(0.0, 10, 14, kind="break")])) == DOES_NOT_FIT
+    assert next_segment(END, replace(PREVIEW, frames=[Frame(0.0, 10, 14, kind="break")])) == NoSegment.DOES_NOT_FIT
 
 
 @pytest.mark.parametrize(

@@ -63,7 +63,10 @@ class ImportClient:
     def ask_time(self) -> None:
         """Set `now_ms` by the cluster's clock, because this machine's may be wrong.
 
-        The store knows the time only as of its last entry, so we first send an empty commit.
+        The store knows the time only as of its last entry, so we first send an empty commit. That entry is dated
+        between the commit's start and its answer, and we assume the start. So `now_ms` may be ahead by the time that
+        the commit took, but is not behind. That is the better error, because the import turns each deadline into the
+        time that is left, which the store counts from the arrival of a later commit.
         """
         self._told_at = boot_time()
         self.commit(TimedCommit())

@@ -2,7 +2,12 @@
 
 An application can give a job a key, so that a newer job with that key replaces a waiting one. The job's name in the
 store then has a *tag*, which is `.key=` and a digest of the key. The key's *locator* is a row that says where its
-waiting job and its claimed job are (storage/kv/messages/job_keys.py).
+waiting job and its claimed job are (storage/kv/messages/job_keys.py). For the queue `outbox`, the stored keys are:
+
+    …/outbox/PLACE.key=DIGEST                          a job that waits, and is ready
+    …/~queue/outbox/delayed/TOKEN/PLACE.key=DIGEST     a job that waits for its time
+    …/~queue/outbox/claimed/TOKEN/PLACE.key=DIGEST     a job that a consumer is running
+    …/~queue/outbox/keys/DIGEST                        the locator, which all jobs with this tag share
 
 An export has no locators, because the store writes them again as it takes the jobs.
 """
@@ -12,7 +17,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from commands.exports.checked_file import CheckedFile
-from commands.exports.import_client import range_of
 from commands.exports.rows import Shapes
 from storage.kv.messages.job_keys import TAG_START, Locator, locator_key_of, tag_in
 from storage.kv.messages.layout import KeyPath, is_locator, key_path_of, queue_of
@@ -38,12 +42,12 @@ class KeyedJobs:
         self._replaced: dict[str, set[str]] = {}
         """For each queue, the tags that have both a claimed and a waiting job."""
 
-    def has_any(self) -> bool:
-        """Whether the file has a keyed job that has not failed."""
-        return any(self.among([row.key]) for row in self._file.between("") if TAG_START in row.key)
+    def by_locator(self, keys: Iterable[str]) -> dict[str, str]:
+        """Find the keyed jobs among these stored keys, except failed ones. Returns `{locator's key: job's key}`.
 
-    def among(self, keys: Iterable[str]) -> dict[str, str]:
-        """Find the keyed jobs among these stored keys, except failed ones. Returns `{locator's key: job's key}`."""
+        Of several jobs with one locator, the result has only the last, because an import makes every job a waiting one,
+        and only one may wait. The importer leaves the others out.
+        """
         jobs = {}
         for key in keys:
             key_path = key_path_of(key) if TAG_START in key and tag_in(key) else None
@@ -58,11 +62,13 @@ class KeyedJobs:
         """
         if job.state != "claimed" or not (tag := tag_in(job.row or "")):
             return False
-        if (queue := job.table) not in self._replaced:
+        queue = job.table  # This is the prefix of the ready jobs, such as `…/outbox/`.
+        if queue not in self._replaced:
             claimed = {*self._tags(state_prefix(queue, "claimed"))}
-            self._replaced[queue] = claimed.intersection(self._tags(queue, state_prefix(queue, "delayed")))
+            waiting = self._tags(queue, state_prefix(queue, "delayed"))
+            self._replaced[queue] = claimed.intersection(waiting)
         return tag in self._replaced[queue]
 
     def _tags(self, *prefixes: str) -> Iterator[str]:
         """The tag of each of the file's rows with these prefixes; "" for a row without one."""
-        return (tag_in(row.key) for prefix in prefixes for row in self._file.between(*range_of(prefix)))
+        return (tag_in(row.key) for prefix in prefixes for row in self._file.rows(prefix))

@@ -52,8 +52,6 @@ def _options_of(side: str) -> list[click.Parameter]:
     ]
 
 
-# The "size" of a revision is its number. etcd's revision rises only by one with each write, so a move into etcd makes
-# filler writes to reach the source's numbers. --renumber skips those.
 @click.command()
 @click.argument("source", type=Text(_urls))
 @click.argument("target", type=Text(_urls))
@@ -66,8 +64,8 @@ def _options_of(side: str) -> list[click.Parameter]:
 @click.option(
     "--renumber",
     is_flag=True,
-    help="When you move into etcd, keep only the order of the revisions, not their size. Fencing tokens may then "
-    "decrease.",
+    help="When you move into etcd, keep only the order of the revisions, not their numbers. Fencing tokens may "
+    "then decrease.",
 )
 @click.option(
     "--timeout",

@@ -1,7 +1,8 @@
 """Finds out whether an exception or a call comes from a signal's handler, and not from the code that it interrupted.
 
 Python runs a signal's handler on top of whatever the main thread is doing, so the handler's exception and the handler's
-calls look like that code's own. Only the stack shows the difference. It is read only on the way to an error.
+calls look like that code's own. Only the stack shows the difference. Reading the stack is slow, so call these
+functions only where you would otherwise raise or handle an error.
 """
 
 from __future__ import annotations
@@ -24,19 +25,23 @@ def is_thrown_in(error: BaseException) -> bool:
 
     Such an exception is no `Exception`, and its traceback ends at an instruction that is not a `raise`.
     """
-    if isinstance(error, Exception | SystemExit) or (place := error.__traceback__) is None:
+    if isinstance(error, Exception | SystemExit):
+        return False  # Functions in C raise these too, without a `raise` instruction, as `sys.exit` does.
+    innermost = error.__traceback__
+    if innermost is None:
         return False
-    while place.tb_next:
-        place = place.tb_next
-    # The slice is the opcode of the instruction at which the exception appeared.
-    return opmap["RAISE_VARARGS"] not in place.tb_frame.f_code.co_code[place.tb_lasti :][:1]
+    while innermost.tb_next:
+        innermost = innermost.tb_next
+    bytecode, offset = innermost.tb_frame.f_code.co_code, innermost.tb_lasti
+    is_at_raise = 0 <= offset < len(bytecode) and bytecode[offset] == opmap["RAISE_VARARGS"]
+    return not is_at_raise
 
 
 def has_interrupted(*codes: CodeType) -> bool:
-    """Whether the caller runs in a signal's handler that has interrupted one of the functions with these codes.
+    """Whether a signal's handler lies between the caller and the nearest running function with one of these codes.
 
-    This walks up the stack, and returns True if it meets a handler before it meets one of those functions. So a
-    function can tell a call that it has made itself from a call that a handler makes on top of it.
+    If no such function is running, any handler on the stack counts. With this, a function can tell a call that it has
+    made itself from a call that a handler makes on top of it.
     """
     frame = inspect.currentframe()
     while frame and frame.f_code not in codes:

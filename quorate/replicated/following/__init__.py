@@ -1,9 +1,9 @@
 """Following the store's changes, for watched and stale queries and for listeners.
 
-- change_feed.py: tells watched queries of changes, by few long polls
+- change_feed.py: wakes a watched query when its rows change, and lets the queries share their long polls
 - topic_feed.py: makes the requests for all listeners to a topic
 - listener_starts.py: keeps calls from overtaking a new listener
-- stale.py: a query's `stale`
-- local_copy.py: the copy that `stale` reads
+- stale.py: answers `method.stale(...)` from a copy of the instance that the client keeps
+- local_copy.py: keeps that copy up to date
 - partial_copy.py: what that copy knows at one revision
 """

@@ -36,7 +36,7 @@ from quorate.replicated.following.change_feed import LINGER_S
 from quorate.replicated.transactions.transaction import prefix_end
 from quorate.results import result_of
 from quorate.watch import Watch, is_transient
-from storage.kv.messages.commit_protocol import Fetch, Fetched
+from storage.kv.messages.commit_protocol import Fetch, Fetched, PageRequest
 from storage.kv.messages.protocol import encode
 from storage.kv.messages.topic_keys import TOPIC_RESTORED, ids_in, last_id_in, last_id_key, message_key, number_of
 from transport.client.errors import ClientError
@@ -139,13 +139,18 @@ class TopicFeed:
         """The size of `_recent`, and how many of its messages have come since the last `_sweep`."""
         self._fetches: dict[str, asyncio.Task[MessagePage]] = {}
         """The fetches that are under way, by the id that they begin after. Listeners at the same id share one."""
+        self._sweeper: asyncio.TimerHandle
+        """The timer of the next `_sweep`, from the time when `_follow` begins."""
 
     def start(self) -> None:
         """Begin to follow the topic."""
         # The work gets an empty `Context`, here and in `fetch`, because it serves all listeners, and so must not
         # inherit the context variables of one of them.
         try:
-            submit(self._client, self._follow, Context()).add_done_callback(lambda done: self._end(done.exception()))
+            following = submit(self._client, self._follow, Context())
+            # `exception` would raise for a cancelled future, but nobody else has this one. If closing the client
+            # cancels the task, the future gets Unreachable.
+            following.add_done_callback(lambda done: self._end(done.exception()))
         except BaseException:
             self._end(None)
             raise
@@ -184,16 +189,20 @@ class TopicFeed:
 
     async def _read(self, position: str) -> MessagePage:
         """Read the topic's last id, and with a position also the messages after it, at one revision."""
-        page_request = message_key(self._topic, position), prefix_end(self._topic), False, _PAGE_MESSAGES
-        query = ForStore(encode(Fetch([last_id_key(self._topic)], [page_request] if position else [], [])))
+        pages: list[PageRequest] = []
+        if position:
+            start, end, is_reversed = message_key(self._topic, position), prefix_end(self._topic), False
+            pages.append((start, end, is_reversed, _PAGE_MESSAGES))
+        query = ForStore(encode(Fetch(keys=[last_id_key(self._topic)], pages=pages, counts=[])))
         while True:
             try:
                 fetched = result_of(await self._client.read(query), Fetched)
                 break
             except Compacted:  # The instance is being deleted or restored.
                 await asyncio.sleep(RETRY_S)
-        last_id = last_id_in(fetched.rows[0][0])
-        successors = self._by_predecessor(row for rows, _ in fetched.pages for row in rows)
+        stored_last_id, _revision = fetched.rows[0]
+        last_id = last_id_in(stored_last_id)
+        successors = self._by_predecessor(row for rows, _has_more in fetched.pages for row in rows)
         messages = _chain(successors, position, last_id, _PAGE_MESSAGES)
         # An id is a running number and a random stamp, and after a restore the numbers are used again. If this chain
         # reaches the last id's number but not that id, a restore or an import has undone its messages.

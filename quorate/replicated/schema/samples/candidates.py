@@ -22,7 +22,7 @@ from string import printable
 from typing import Any, Final, Literal, NamedTuple
 
 from quorate.replicated.encoding.shapes import Shape, Type
-from quorate.replicated.schema.samples.trees import ABSENT, TreePath, children
+from quorate.replicated.schema.samples.trees import ABSENT, TreePlace, children
 
 FILLER: Final = "9"
 """The character of which long texts are made. It is a digit, so a validator that changes the case leaves it alone."""
@@ -80,7 +80,7 @@ _ATOM: Final = re.compile(r"(\[(?:\\.|[^]\\])+\]|\\.|.)" + _REPEAT)
 class Edit(NamedTuple):
     """Another value for one place of a row."""
 
-    place: TreePath
+    place: TreePlace
     value: Any
     role: Literal["edge", "option", "spare"] = "edge"
     """An edge is an edge case. An option is another member of a union, and must get a sample of its own. A spare is
@@ -102,7 +102,7 @@ class Candidates:
         self._seen: set[str] = set()
         """The records that have got their edits. A record gets them only at the first place where it occurs."""
 
-    def of(self, kind: Type, place: TreePath = ()) -> tuple[Any, list[Edit]]:
+    def of(self, kind: Type, place: TreePlace = ()) -> tuple[Any, list[Edit]]:
         """A usual value of a type, and the edits that lead to the others."""
         if kind.kind == "union":
             return self._union(kind, place)
@@ -120,7 +120,7 @@ class Candidates:
         edits += [Edit(place, spare, "spare") for spare in _SPARES.get(kind.kind, ())]
         return values[0], edits
 
-    def _dict(self, kind: Type, place: TreePath) -> tuple[Any, list[Edit]]:
+    def _dict(self, kind: Type, place: TreePlace) -> tuple[Any, list[Edit]]:
         """A dict with one item. The edits change its value, empty the dict, or change its key.
 
         The long text is not tried as a key. The file shortens it only where it stands alone, and a key is saved as a
@@ -131,7 +131,7 @@ class Candidates:
         other_keys = [str(edit.value) for edit in key_edits if edit.role != "spare" and edit.value != FILLER * _LONG]
         return {str(key): item}, [*edits, Edit(place, {}), *(Edit(place, {other: item}) for other in other_keys)]
 
-    def _list_or_set(self, kind: Type, place: TreePath) -> tuple[Any, list[Edit]]:
+    def _list_or_set(self, kind: Type, place: TreePlace) -> tuple[Any, list[Edit]]:
         first = (*place, "0")
         item, edits = self.of(kind.of[0], first)
         # A list such as [7, 0, 7] shows whether the class sorts it or drops repeats. A set gets no such edit, because
@@ -142,7 +142,7 @@ class Candidates:
         length = max(1, int(kind.limits.get("min_length", 1)))
         return [item] * length, [*edits, Edit(place, [])]
 
-    def _union(self, kind: Type, place: TreePath) -> tuple[Any, list[Edit]]:
+    def _union(self, kind: Type, place: TreePlace) -> tuple[Any, list[Edit]]:
         """The first option gives the usual value, and each other option is an edit.
 
         We sort None to the end, because a usual row with None would show nothing about the real values.
@@ -160,7 +160,7 @@ class Candidates:
             edits += [Edit(place, 0), Edit(place, reduce(or_, bits))]
         return first, edits
 
-    def _record(self, kind: Type, place: TreePath) -> tuple[Any, list[Edit]]:
+    def _record(self, kind: Type, place: TreePlace) -> tuple[Any, list[Edit]]:
         """A record with the usual value of each field. The edits change one field, or leave out one with a default."""
         if kind.name in self._seen:
             return self._repeated(kind, place)
@@ -176,7 +176,7 @@ class Candidates:
             return values, edits
         return [values[name] for name in sorted(values, key=int)], edits
 
-    def _repeated(self, kind: Type, place: TreePath, outer: tuple[str, ...] = ()) -> tuple[Any, list[Edit]]:
+    def _repeated(self, kind: Type, place: TreePlace, outer: tuple[str, ...] = ()) -> tuple[Any, list[Edit]]:
         """Return a small value for a record that has had its edits at an earlier place, and the spares for that value.
 
         The record may hold itself, as a tree's node does, so we end the recursion as soon as we can: collections of

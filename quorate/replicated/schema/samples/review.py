@@ -49,7 +49,17 @@ from quorate.replicated.schema.samples.meanings import (
     without_name,
 )
 from quorate.replicated.schema.samples.redaction import Redactor, has_digests, revealed
-from quorate.replicated.schema.samples.trees import ABSENT, TreePath, children, diff, get, leaves, patched, put, text_of
+from quorate.replicated.schema.samples.trees import (
+    ABSENT,
+    TreePlace,
+    children,
+    diff,
+    get,
+    leaves,
+    patched,
+    put,
+    text_of,
+)
 from quorate.replicated.schema.samples.writer import SampleWriter, refusal
 
 _EXAMPLES: Final = 3
@@ -83,7 +93,7 @@ class SampledField(NamedTuple):
     codec: ValueCodec
     indexes: Sequence[IndexLayout] = ()
 
-    def locate(self, shape: Shape, place: TreePath) -> _Location:
+    def locate(self, shape: Shape, place: TreePlace) -> _Location:
         """Find a place of a row in a shape. The place ("homes", "0", "city") has the path "users.homes.city".
 
         We follow the place one step at a time. `types` has all types that the value may have so far, since `options`
@@ -234,7 +244,7 @@ class SampleReview:
         """
         return Sample(sample.row, self._redactor.redacted(sample.meaning, sample.row, given=sample.row))
 
-    def _path(self, place: TreePath) -> str:
+    def _path(self, place: TreePlace) -> str:
         """Return the path of a place in an old sample."""
         return self._sampled.locate(self._old, place).path
 
@@ -270,7 +280,7 @@ class SampleReview:
 
     def _note_members(self, versions: list[Version]) -> None:
         """Collect the old names of the enums' members, so that `is_same` can tell a rename from a swap."""
-        members: set[tuple[TreePath, str]] = set()
+        members: set[tuple[TreePlace, str]] = set()
         for _, meaning in (sample for version in versions for sample in version):
             members.update((place, name) for place, leaf in leaves(meaning) for name in member_names(leaf))
         for place, name in members:
@@ -329,12 +339,12 @@ class SampleReview:
             self._note_change(self._path(place), shown_old, shown_new, is_default=self._lacks(row, place))
         yield _Reading(Sample(row, old_meaning), Sample(row, new_meaning))
 
-    def _is_inside_reported_field(self, place: TreePath) -> bool:
+    def _is_inside_reported_field(self, place: TreePlace) -> bool:
         """Whether the comparison of the shapes has reported a field that contains this place."""
         path = self._path(place)
         return any(path.startswith(reported + ".") for reported in self._reported_paths)
 
-    def _note_refusals(self, row: Any, refused: dict[TreePath, str]) -> None:
+    def _note_refusals(self, row: Any, refused: dict[TreePlace, str]) -> None:
         """Note the values of an old row that the class refuses. refused: the class's message for each such place."""
         for place, message in refused.items():
             path = self._path(place)
@@ -343,7 +353,7 @@ class SampleReview:
                 advice = f"the class says {reason!r}, so first repair such rows with change_rows"
                 self._examples[path, Harm.UNREADABLE, advice].append(f"{_shown(get(row, place))} is refused")
 
-    def _lacks(self, row: Any, place: TreePath) -> bool:
+    def _lacks(self, row: Any, place: TreePlace) -> bool:
         """Whether the row lacks the field that a place is in, so that the value there comes from a default.
 
         The first step of the place that the row lacks decides. For ("tags", "2"), a row without "tags" reads a default.
@@ -391,7 +401,7 @@ class SampleReview:
     def _features_of_new_rows(self) -> list[set[object]]:
         return [*map(_features, self._new_rows)]
 
-    def _repaired(self, row: Any) -> tuple[Any, dict[TreePath, str]]:
+    def _repaired(self, row: Any) -> tuple[Any, dict[TreePlace, str]]:
         """Return the most similar row that the class can read, and the reason for each place that it refuses.
 
         Say that a new validator refuses the age in {"age": -1, "name": "Ann"}. We then return {"age": 7, "name": "Ann"}
@@ -404,7 +414,7 @@ class SampleReview:
         # We begin with the most similar new sample, and put the old row's values into it one at a time.
         repaired = self._new_rows[distances.index(min(distances))] if distances else ABSENT
         left = diff(repaired, row, splits_arrays=True)  # These are the old values that are not in place yet.
-        refused: dict[TreePath, str] = {}
+        refused: dict[TreePlace, str] = {}
         # A value may be refused only until another one is in place, as when an end must be after its start. So we try
         # the refused values again until a pass gets none of them in.
         while True:
@@ -418,7 +428,7 @@ class SampleReview:
                 return repaired, refused
             left, refused = {place: left[place] for place in refused}, {}
 
-    def _differences(self, old: Any, new: Any, place: TreePath) -> Iterator[tuple[TreePath, Any, Any]]:
+    def _differences(self, old: Any, new: Any, place: TreePlace) -> Iterator[tuple[TreePlace, Any, Any]]:
         """Each place where two meanings differ, with both values. A field that was added or removed does not count."""
         if old == VARIES or not diff(old, new):
             return
@@ -496,7 +506,7 @@ class SampleReview:
         return index.counts_as_unique(index.values_of(self._codec.decode(raw, "")))
 
 
-def _indexed_places(index: IndexLayout) -> list[TreePath]:
+def _indexed_places(index: IndexLayout) -> list[TreePlace]:
     """The places of the indexed fields. Each has one step, because only a row's outermost record can be indexed."""
     return [(str(part.name),) for part in index.definition.parts]
 

@@ -11,12 +11,16 @@ import json
 from collections.abc import Iterator
 from typing import Any, Final, TypeAlias
 
-TreePath: TypeAlias = tuple[str, ...]
-"""The keys and positions that lead to a value."""
-Patch: TypeAlias = dict[TreePath, Any]
+TreePlace: TypeAlias = tuple[str, ...]
+"""A place, such as ("homes", "0", "city"). In this package, a *path* is something else: it names only fields, as
+"users.homes.city" does."""
+Patch: TypeAlias = dict[TreePlace, Any]
 
 ABSENT: Final = "<absent>"
-"""Stands for a missing value, and removes a value when it is in a patch. It is a text, so that the file can hold it."""
+"""Stands for a missing value, and removes a value when it is in a patch.
+
+It is a text, because `check_shape` stores patches as JSON in its shape file (history.py).
+"""
 
 
 def text_of(tree: Any) -> str:
@@ -31,7 +35,7 @@ def children(tree: Any) -> dict[str, Any]:
     return tree if isinstance(tree, dict) else {}
 
 
-def leaves(tree: Any, place: TreePath = ()) -> Iterator[tuple[TreePath, Any]]:
+def leaves(tree: Any, place: TreePlace = ()) -> Iterator[tuple[TreePlace, Any]]:
     """Yield the place and the value of each scalar, empty object and empty array. place: that of `tree` itself."""
     if not (inner := children(tree)):
         yield place, tree
@@ -39,14 +43,14 @@ def leaves(tree: Any, place: TreePath = ()) -> Iterator[tuple[TreePath, Any]]:
         yield from leaves(item, (*place, step))
 
 
-def get(tree: Any, place: TreePath) -> Any:
+def get(tree: Any, place: TreePlace) -> Any:
     """The value at a place, or ABSENT."""
     for step in place:
         tree = children(tree).get(step, ABSENT)
     return tree
 
 
-def put(tree: Any, place: TreePath, value: Any) -> Any:
+def put(tree: Any, place: TreePlace, value: Any) -> Any:
     """Return a tree with another value at a place. Nothing changes if the tree lacks what would hold that place.
 
     An object can gain any key, but an array only the position just behind its end. ABSENT removes a key from an object.
@@ -75,7 +79,7 @@ def patched(tree: Any, patch: Patch) -> Any:
     return tree
 
 
-def diff(old: Any, new: Any, place: TreePath = (), *, splits_arrays: bool = False) -> Patch:
+def diff(old: Any, new: Any, place: TreePlace = (), *, splits_arrays: bool = False) -> Patch:
     """Return the patch that turns one tree into another. place: where the two lie within larger trees.
 
     Two objects or two arrays are compared step by step. Anything else, and an empty object or array, is replaced whole.

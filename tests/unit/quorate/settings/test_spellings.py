@@ -13,7 +13,7 @@ from commands.root import root
 from commands.run import server
 from commands.run.command import run
 from commands.status import status
-from quorate.settings.config_file import OF_BOTH
+from quorate.settings.config_file import SERVER_AND_CLIENT_KEYS
 from quorate.settings.environment import environment
 from quorate.settings.server_options import SERVER, read_settings
 from storage.backup.location import Bucket, anchored, parse_location
@@ -182,7 +182,7 @@ def test_a_server_lets_every_option_of_a_client_stay_under_client():
         names = {name[2:] for option in command.params for name in option.opts if name.startswith("--")}
         return names if names >= {"address", "config"} else set()
 
-    assert options(root) & {option.opts[0][2:] for option in SERVER.params} == OF_BOTH | {"config"}
+    assert options(root) & {option.opts[0][2:] for option in SERVER.params} == SERVER_AND_CLIENT_KEYS | {"config"}
 
 
 @pytest.mark.parametrize("name", ["NAME", "DATA_DIR", "BACKUP_TO", "TAG", "KEY"])

@@ -153,6 +153,8 @@ class Timetable:
         """The time up to which this process has seen everything dealt with. It is None until the first `plan`, and that
         sets it to the schedule's start. It stands in for a record that was deleted, or that a full store has refused.
         """
+        self._outdated_s: int | None = None
+        """After a rollback, the time that the record had at the start. It is ignored until a commit has replaced it."""
         self.skipped = ""
         """Which due time the latest planned commit skips, and why; "" if it skips none."""
 
@@ -184,7 +186,9 @@ class Timetable:
         is_first_plan = self._seen_s is None
         seen_s = self._seen_s = min(self._seen_s or now_s, now_s)
         self.idle, self.skipped = range(0), ""
-        is_outdated = is_first_plan and self._is_rolled_back(recorded_s, last_run, now_s) and recorded_s != seen_s
+        if is_first_plan and self._is_rolled_back(recorded_s, last_run, now_s):
+            self._outdated_s = recorded_s
+        is_outdated = recorded_s is not None and recorded_s == self._outdated_s and recorded_s != seen_s
 
         # Nothing is due any more up to `handled_s`.
         if record is None:
@@ -195,7 +199,7 @@ class Timetable:
             handled_s = recorded_s
         due_s = self.cron.last_between(handled_s, now_s)
         if due_s is None and record is not None and not is_outdated:
-            self._seen_s = now_s
+            self._seen_s, self._outdated_s = now_s, None
             self.idle = range(now_s, self.cron.next_after(max(handled_s, now_s)))
             return None
 

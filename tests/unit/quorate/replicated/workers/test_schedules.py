@@ -350,6 +350,21 @@ def test_schedules_of_one_process_each_append_their_item(client, reports, first,
     assert reports.count() == count
 
 
+def test_a_rollback_whose_first_commit_fails_appends_nothing_for_an_earlier_time(client, reports):
+    """The schedule for 03:00 comes back at 03:30, after the one for 04:00 has run on the day before."""
+    assert due_times(client, reports, (24, AT_3), (48, AT_4)) == [15, 40]
+    store, now_s = memory_of(client).store, NOON + 63 * HOUR + HOUR // 2
+    rolled_back = Timetable(reports.due.prefix, reports.due.codec, "sales", Cron(AT_3, "UTC"))
+
+    def plan():
+        return rolled_back.plan(decoded(store.read(encode(rolled_back.fetch)), Fetched), now_s)
+
+    lost, repeated = plan(), plan()
+    assert (lost.appends, repeated.appends) == ([], [])
+    store.apply(encode(repeated))
+    assert plan() is None
+
+
 def test_a_release_may_move_both_schedules_of_an_item(client, reports):
     """It comes on a Friday, between the old time and the new one. Saturday's run is not of Friday's period."""
     for hour, first, last, count in (3, 1, 63, 3), (4, 64, 6 * 24, 6):

@@ -372,6 +372,17 @@ def test_a_file_is_read_strictly(play: Play, tmp_path: Path, content: str, words
     assert str(file) in result.stderr
 
 
+@pytest.mark.parametrize("line", ["backup-key = 'backup.key'", "overwrite = true"])
+def test_a_command_ignores_the_options_of_other_commands_in_the_file(play: Play, tmp_path: Path, line: str) -> None:
+    """All commands share the table [client]."""
+    file = tmp_path / "q.toml"
+    file.write_text(f"[client]\naddress = 'file:1'\n{line}\n")
+    play.answers["members"] = []
+    result = play.run("members", "--config", str(file))
+
+    assert (result.exit_code, play.addresses) == (0, ["file:1"]), result.stderr
+
+
 def test_a_file_that_is_not_there(play: Play, tmp_path: Path) -> None:
     """Named, with the reason."""
     result = play.run("members", "--config", str(tmp_path / "none.toml"))

@@ -50,8 +50,8 @@ from quorate.django.values import plain_json
 from quorate.internals import method_counts_of
 from quorate.replicated.calls.statistics import names_of
 from quorate.replicated.methods import is_method_running
-from quorate.replicated.workers.failures import UNLIMITED, is_from_exit
-from quorate.replicated.workers.jobs import causes_of, outside_time_limit
+from quorate.replicated.workers.failures import UNLIMITED, causes_of, is_from_exit
+from quorate.replicated.workers.jobs import outside_time_limit
 from quorate.replicated.workers.stops import is_exiting
 from quorate.watch import is_transient
 from transport.client.errors import ClientError

@@ -7,7 +7,7 @@ To follow a job, begin with consumers.py. These words come up in most files:
 - A job's *ending* says how its claim is to end: "done", "retry" (which counts a failure), "give_back" (which does not),
   or "set_aside" (which dead-letters the item).
 - An item's *place* is where it sorts in its queue. It keeps that through all its attempts.
-- An item is *lost* if its claim has run out. After repeated losses it is a *suspect*, and runs alone (failures.py).
+- An item is *lost* if its claim has run out. After repeated losses it is a *suspect*, and runs alone (suspects.py).
 - A handler or a singleton is *fenced*: its commands take effect only while it still has its claim or its lock.
 - `run` is the command `quorate run`. When that is told to stop, it gives the program a *grace period*, and then kills
   it.
@@ -26,7 +26,8 @@ The files are:
 - handlers.py: calls the program's handler
 - executors.py: the threads and loops on which handlers run
 - django_connections.py: drops Django's dead and old connections around a job
-- failures.py: whose fault a failure is; retries, and the items that run alone
+- failures.py: whose fault a handler's error is, and when its item is retried
+- suspects.py: finds the item that has killed its process, by running lost items alone
 - full_store.py: parks the jobs that a full store has refused
 - overdue.py: what waits for a handler that runs on beyond its time limit
 - stops.py: when consumers stop, and how long their jobs may go on

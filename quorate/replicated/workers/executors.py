@@ -11,7 +11,7 @@ its own, so that a consumer can go back to the same thread, where its handler ma
 
 A trip from a thread to the loop and back costs more than a quick job does. So a thread that has finished a job asks for
 the next one of the same slot, and runs that too. Only the last job's result goes back to the loop. The earlier jobs
-have all succeeded, and the consumer has recorded that when it was asked (`go_on` in consumers.py).
+have all succeeded, and the consumer has recorded that when it was asked (`_go_on` in consumers.py).
 
 Both methods return a `Result`, which is (value, None) or (None, error), so they never raise a handler's error. They
 also keep the job up to date for the code that may have to stop it:
@@ -37,7 +37,9 @@ from time import monotonic
 from typing import Any, Final, TypeAlias
 
 from quorate.replicated.calls.client_loop import call_soon
-from quorate.replicated.workers.jobs import ClaimedJob, Result, drop_frames, timed_runs
+from quorate.replicated.workers.failures import drop_frames
+from quorate.replicated.workers.jobs import ClaimedJob, Result
+from quorate.replicated.workers.overdue import timed_runs
 from transport.system.greenlets import hub_of_caller, thread_starter
 
 Inbox: TypeAlias = queue.SimpleQueue[Callable[[], None] | None]

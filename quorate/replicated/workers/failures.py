@@ -8,13 +8,7 @@ their ending is "give_back".
 One kind of stop does cost an attempt. A web server *recycles* a worker after a number of requests, and a job that
 outlasts every worker would otherwise begin again without end. shutdown.py fails such a job with the text RECYCLED.
 
-A claim that ran out is harder to judge. Suppose that a process dies with ten jobs, because one of them has used up its
-memory. All ten are *lost*, and nothing says which one is to blame. So:
-
-1. The first such loss is a plain failure.
-2. An item that is lost again is a *suspect*. `JobQuarantine` lets it run alone in its process.
-3. A loss dead-letters an item only if it was alone. The proof is its *poison flag*, a key that is in the store during
-   its last attempt, and stays there if the process dies.
+A claim that has run out is harder to judge, because no handler has raised. suspects.py deals with that.
 
 A job's `item_name.failures` counts the item's earlier failed attempts. `may_have_committed` is set if a commit of its
 command had an unknown outcome, and `is_over` once it has timed out, lost its item or been cut off by a stop.
@@ -23,21 +17,17 @@ command had an unknown outcome, and `is_over` once it has timed out, lost its it
 from __future__ import annotations
 
 import asyncio
-import os
 import random
 import sys
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
-from math import ceil, inf
-from time import monotonic
+from math import ceil
 from traceback import format_exception_only
 from typing import Final
 
 from quorate.errors import LeaseLost, StoreFull
 from quorate.replicated.queues import Retry
 from quorate.replicated.workers.claim_sender import log
-from quorate.replicated.workers.claims import POLL_S, Claims
-from quorate.replicated.workers.jobs import ClaimedJob, causes_of, drop_frames
+from quorate.replicated.workers.claims import Claims
+from quorate.replicated.workers.jobs import ClaimedJob
 from quorate.watch import is_transient
 from storage.kv.messages.claim_protocol import ERROR_CHARS_MAX, ClaimOutcome
 from storage.kv.messages.job_keys import tag_in
@@ -47,11 +37,6 @@ UNLIMITED: Final = sys.maxsize
 """The `attempts` of a consumer whose handler decides for itself when to give up."""
 PAUSE_MAX_S: Final = 3_600.0
 """Pauses between retries grow up to this, or `retry_s` if that is more."""
-ALONE_S: Final = 30.0
-"""A suspect waits up to so long for the other jobs to end. Once it runs, no new job begins for up to as long."""
-_TURN_MAX_S: Final = 600.0
-"""A suspect that has run for so long counts as hung, and no longer holds up the next suspect."""
-LOST: Final = "its claim ran out: the consumer died, was cut off, or stood still or held the GIL for longer than ttl_s"
 RECYCLED: Final = "its worker reached the web server's limit of requests: raise stop_s, or consume in a separate worker"
 
 
@@ -133,69 +118,6 @@ class RetryPolicy:
         return job.item_name.failures + 1 >= self._attempts
 
 
-class JobQuarantine:
-    """Lets suspects run alone, one after another. It serves all consumers of the process, whatever their threads."""
-
-    def __init__(self) -> None:
-        self.clear()
-
-    def clear(self) -> None:
-        """Begin without consumers, as a forked child does."""
-        self.consumers: set[Claims] = set()
-        """The claims of each running consumer, which show what other jobs there are."""
-        self._line: list[ClaimedJob] = []
-        """The suspects that wait for their turn or have it, in order."""
-        self._closed_until = -inf
-        """Until when consumers take no new items, so that the first suspect can be alone."""
-
-    def is_closed(self) -> bool:
-        """Whether consumers must take no items."""
-        return bool(self._line) and monotonic() < self._closed_until
-
-    @asynccontextmanager
-    async def turn(self, job: ClaimedJob) -> AsyncIterator[None]:
-        """Wait until the suspect is first in line and no other job runs, and keep others out during the block.
-
-        Every wait has a bound, because jobs may hang or wait for each other.
-        """
-        self._line.append(job)
-        try:
-            while not self._is_first(job):  # noqa: ASYNC110 - the others may be on other loops
-                await asyncio.sleep(POLL_S)
-            end = monotonic() + ALONE_S
-            # Keep new jobs out beyond the end of this wait, so that none slips in before the suspect begins.
-            self._closed_until = end + ALONE_S
-            while self._has_company() and monotonic() < end:  # noqa: ASYNC110 - as above
-                await asyncio.sleep(POLL_S)
-            job.began_at = monotonic()  # From now on, `_is_first` can find that it hangs.
-            self._closed_until = monotonic() + ALONE_S
-            yield
-        finally:
-            self._line.remove(job)
-
-    def _is_first(self, job: ClaimedJob) -> bool:
-        """Whether no suspect is ahead of this one in the line, except for those that hang."""
-        # `began_at` is infinite until a suspect's turn begins, so one that still waits never counts as hung.
-        not_hung = (suspect for suspect in self._line.copy() if monotonic() < suspect.began_at + _TURN_MAX_S)
-        return next(not_hung) is job
-
-    def _has_company(self) -> bool:
-        """Whether another job runs or is about to. One that has run for longer than ALONE_S is not waited for.
-
-        Waiting suspects are parked, so they count neither themselves nor each other.
-        """
-        since = monotonic() - ALONE_S
-        jobs = (job for claims in self.consumers.copy() for job in claims.tokens.copy().values())
-        # None stands for a token whose request is under way, and may bring an item. A job that has yet to begin counts
-        # too, because its `began_at` is infinite.
-        return any(job is None or (job.state != "parked" and job.began_at > since) for job in jobs)
-
-
-quarantine: Final = JobQuarantine()
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=quarantine.clear)
-
-
 def unless_replaced(job: ClaimedJob) -> str:
     """What the log adds when it says that a job will run again.
 
@@ -225,3 +147,27 @@ def _requested_delay_ms(error: BaseException) -> int:
 def is_from_exit(error: BaseException) -> bool:
     """Whether the error comes from the program's end, which cancels tasks and refuses new threads."""
     return isinstance(error, asyncio.CancelledError) or (isinstance(error, RuntimeError) and PYTHON_EXITS in str(error))
+
+
+def drop_frames(error: BaseException) -> None:
+    """Remove an error's tracebacks, to free the handler's variables now.
+
+    The error, its traceback and the frames refer to each other, and a full garbage collection may be hours away.
+    """
+    for cause in causes_of(error):
+        cause.__traceback__ = None
+
+
+def causes_of(error: BaseException) -> list[BaseException]:
+    """An error with all errors that it leads to, through `__cause__`, `__context__` and exception groups."""
+    found: dict[int, BaseException] = {}
+    unseen: list[BaseException | None] = [error]
+    while unseen:
+        cause = unseen.pop()
+        if cause is None or id(cause) in found:
+            continue
+        found[id(cause)] = cause
+        unseen += cause.__cause__, cause.__context__
+        if isinstance(cause, BaseExceptionGroup):
+            unseen += cause.exceptions
+    return [*found.values()]

@@ -27,10 +27,8 @@ from quorate.replicated.methods import BoundMethod, BoundQuery, Command, Query, 
 from quorate.replicated.transactions.transaction import PendingWrites, Transaction
 from quorate.replicated.workers.django_connections import await_as_request, call_as_request
 from quorate.replicated.workers.executors import HandlerExecutor, ThreadCall
-from quorate.replicated.workers.jobs import (
-    ClaimedJob,
-    timed_runs,
-)
+from quorate.replicated.workers.jobs import ClaimedJob
+from quorate.replicated.workers.overdue import timed_runs
 from quorate.sync_client import AnyClient, SyncClient
 from quorate.watch import is_transient
 from storage.kv.messages.claim_protocol import Claim

@@ -12,15 +12,11 @@ Three texts name a job:
 - Its `token` is the random text with which the consumer has asked for an item.
 - Its `claim` is the token and the item's name, as in `TOKEN/NAME`. It is different for each attempt.
 - Its `item_id` is the same for all attempts, so it shows whether an earlier attempt still runs (overdue.py).
-
-The file also has `timed_runs`, which lists the process's running handlers that have a time limit, `outside_time_limit`,
-which stops the clock of such a handler, and two functions for a handler's errors.
 """
 
 from __future__ import annotations
 
 import asyncio
-import os
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -28,19 +24,15 @@ from contextvars import Context
 from math import inf
 from time import monotonic
 from traceback import walk_stack
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 from quorate.client import Client
 from quorate.replicated.calls.client_loop import call_soon
 from quorate.replicated.calls.fence import FENCE, ClaimFence
 from quorate.replicated.workers.job_states import NEXT_STATE, Event, State
 from storage.kv.messages.claim_protocol import ClaimOutcome
-from storage.kv.messages.job_keys import (
-    TAG_START,
-    tag_in,
-)
+from storage.kv.messages.job_keys import TAG_START, tag_in
 from storage.kv.state.claims import ItemName
-from transport.system.greenlets import original
 from transport.telemetry import tracing
 
 if TYPE_CHECKING:
@@ -48,70 +40,6 @@ if TYPE_CHECKING:
 
 Result: TypeAlias = tuple[Any, BaseException | None]
 """What a call has returned, or what it has raised."""
-
-
-class TimedRuns:
-    """The jobs with a time limit whose handlers are running in this process, even if that limit has passed.
-
-    A retry looks here for earlier attempts at its item (overdue.py). A handler is normally *at* its job's own item. But
-    a command handles several items in one commit, under the first one's job, and moves from item to item.
-    """
-
-    def __init__(self) -> None:
-        self.clear()
-
-    def __contains__(self, job: ClaimedJob) -> bool:
-        return job in self._items
-
-    def clear(self) -> None:
-        """Forget all jobs. The lock is new too, because in a forked child, a thread of the parent may have held it."""
-        self._lock = original("_thread", "RLock")()  # Real threads share it, so it must not be gevent's patched lock.
-        self._items: dict[ClaimedJob, str] = {}
-        """The id of the item that each job's handler is at. `_jobs` is the same the other way round."""
-        self._jobs: dict[str, tuple[ClaimedJob, ...]] = {}
-
-    def at(self, item_id: str) -> tuple[ClaimedJob, ...]:
-        """The jobs whose handlers are at this item."""
-        return self._jobs.get(item_id, ())
-
-    def add(self, job: ClaimedJob) -> None:
-        """Note that a handler begins."""
-        with self._lock:
-            self._place(job, job.item_id)
-
-    def move(self, job: ClaimedJob, item_id: str) -> None:
-        """Note that a command goes on to another item of its commit."""
-        with self._lock:
-            if job in self._items:
-                self._place(job, item_id)
-
-    def discard(self, job: ClaimedJob) -> None:
-        """Note that a handler has ended."""
-        with self._lock:
-            if job in self._items:
-                self._leave(job, self._items.pop(job))
-
-    def _place(self, job: ClaimedJob, item_id: str) -> None:
-        """List a job under this item, and no longer under its previous one. The caller holds the lock."""
-        before = self._items.get(job)
-        if before == item_id:
-            return
-        self._items[job] = item_id
-        self._jobs[item_id] = (*self.at(item_id), job)  # A new tuple, so that `at` needs no lock.
-        if before is not None:
-            self._leave(job, before)
-
-    def _leave(self, job: ClaimedJob, item_id: str) -> None:
-        others = tuple(other for other in self._jobs[item_id] if other is not job)
-        if others:
-            self._jobs[item_id] = others
-        else:
-            del self._jobs[item_id]
-
-
-timed_runs: Final = TimedRuns()
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=timed_runs.clear)
 
 
 class ClaimedJob(ClaimFence):
@@ -135,7 +63,7 @@ class ClaimedJob(ClaimFence):
     logged_s = 0.0
     """How long the job had run when the log last warned that it is still running."""
     poison_flag = ""
-    """The key of the flag which records in the store that the job runs alone, or "" if there is no flag to remove."""
+    """The key to delete from the store before the claim ends (suspects.py), or "" if there is none."""
     hung_at = ""
     """Where its handler was when it timed out."""
     thread_id = 0
@@ -251,27 +179,3 @@ def outside_time_limit() -> Iterator[None]:
     finally:
         stopped_s = monotonic() - stopped_at
         job.began_at, job.deadline = job.began_at + stopped_s, deadline + stopped_s
-
-
-def drop_frames(error: BaseException) -> None:
-    """Remove an error's tracebacks, to free the handler's variables now.
-
-    The error, its traceback and the frames refer to each other, and a full garbage collection may be hours away.
-    """
-    for cause in causes_of(error):
-        cause.__traceback__ = None
-
-
-def causes_of(error: BaseException) -> list[BaseException]:
-    """An error with all errors that it leads to, through `__cause__`, `__context__` and exception groups."""
-    found: dict[int, BaseException] = {}
-    unseen: list[BaseException | None] = [error]
-    while unseen:
-        cause = unseen.pop()
-        if cause is None or id(cause) in found:
-            continue
-        found[id(cause)] = cause
-        unseen += cause.__cause__, cause.__context__
-        if isinstance(cause, BaseExceptionGroup):
-            unseen += cause.exceptions
-    return [*found.values()]

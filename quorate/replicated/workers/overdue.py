@@ -13,12 +13,14 @@ attempt at an item that is still listed there is a *copy* of the new attempt.
 
 from __future__ import annotations
 
+import os
 from time import monotonic
 from typing import Final
 
 from quorate.internals import may_share_store
 from quorate.replicated.workers.claim_sender import log
-from quorate.replicated.workers.jobs import ClaimedJob, timed_runs
+from quorate.replicated.workers.jobs import ClaimedJob
+from transport.system.greenlets import original
 
 HUNG_LIMITS: Final = 8
 """A handler counts as hung when it has run for so many time limits."""
@@ -27,6 +29,70 @@ HUNG_MAX: Final = 100
 COPIES_MAX: Final = 2
 """At most so many attempts at one item run in a process. A further attempt fails at once, with STILL_HUNG."""
 STILL_HUNG: Final = "TimeoutError: two earlier attempts still hang in this process, beyond time_limit_s"
+
+
+class TimedRuns:
+    """The jobs with a time limit whose handlers are running in this process, even if that limit has passed.
+
+    A retry looks here for earlier attempts at its item. A handler is normally *at* its job's own item. But a command
+    handles several items in one commit, under the first one's job, and moves from item to item.
+    """
+
+    def __init__(self) -> None:
+        self.clear()
+
+    def __contains__(self, job: ClaimedJob) -> bool:
+        return job in self._items
+
+    def clear(self) -> None:
+        """Forget all jobs. The lock is new too, because in a forked child, a thread of the parent may have held it."""
+        self._lock = original("_thread", "RLock")()  # Real threads share it, so it must not be gevent's patched lock.
+        self._items: dict[ClaimedJob, str] = {}
+        """The id of the item that each job's handler is at. `_jobs` is the same the other way round."""
+        self._jobs: dict[str, tuple[ClaimedJob, ...]] = {}
+
+    def at(self, item_id: str) -> tuple[ClaimedJob, ...]:
+        """The jobs whose handlers are at this item."""
+        return self._jobs.get(item_id, ())
+
+    def add(self, job: ClaimedJob) -> None:
+        """Note that a handler begins."""
+        with self._lock:
+            self._place(job, job.item_id)
+
+    def move(self, job: ClaimedJob, item_id: str) -> None:
+        """Note that a command goes on to another item of its commit."""
+        with self._lock:
+            if job in self._items:
+                self._place(job, item_id)
+
+    def discard(self, job: ClaimedJob) -> None:
+        """Note that a handler has ended."""
+        with self._lock:
+            if job in self._items:
+                self._leave(job, self._items.pop(job))
+
+    def _place(self, job: ClaimedJob, item_id: str) -> None:
+        """List a job under this item, and no longer under its previous one. The caller holds the lock."""
+        before = self._items.get(job)
+        if before == item_id:
+            return
+        self._items[job] = item_id
+        self._jobs[item_id] = (*self.at(item_id), job)  # A new tuple, so that `at` needs no lock.
+        if before is not None:
+            self._leave(job, before)
+
+    def _leave(self, job: ClaimedJob, item_id: str) -> None:
+        others = tuple(other for other in self._jobs[item_id] if other is not job)
+        if others:
+            self._jobs[item_id] = others
+        else:
+            del self._jobs[item_id]
+
+
+timed_runs: Final = TimedRuns()
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=timed_runs.clear)
 
 
 class OverdueHandlers:
@@ -72,7 +138,14 @@ def copies_of(job: ClaimedJob) -> list[ClaimedJob]:
     return [run for run in alike if may_share_store(run.client, job.client)] if alike else []
 
 
-def is_other_job_of_key(run: ClaimedJob, job: ClaimedJob) -> bool:
+def are_too_many(copies: list[ClaimedJob], job: ClaimedJob) -> bool:
+    """Whether a job has so many hung copies that it must fail instead of running beside them."""
+    # Different items that were appended with the same `key=` are copies of each other too. But they do not count here,
+    # because two hung attempts would then block that key for good.
+    return sum(not _is_other_job_of_key(run, job) for run in copies) >= COPIES_MAX
+
+
+def _is_other_job_of_key(run: ClaimedJob, job: ClaimedJob) -> bool:
     """Whether `run`, one of the job's copies, is for another item that was appended with the same `key=`.
 
     Such items have the same `item_id`, but each has its own `place` in the queue. A copy with a different `item_id` is

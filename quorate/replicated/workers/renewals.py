@@ -125,8 +125,8 @@ class Renewer:
 
     # --- on the client's loop -----------------------------------------------------------------------------------------
 
-    async def may_begin(self, job: ClaimedJob) -> bool:
-        """Whether a job that is about to begin still has its claim. Unless the job `is_fresh`, this renews it first."""
+    async def confirm_claim(self, job: ClaimedJob) -> bool:
+        """Before a job begins, renew its claim unless that `is_fresh`, and return whether the job still has it."""
         if not self.is_fresh(job):
             job.ttl_s = self._claims.longer_ttls_s.pop(job.item_name.place, job.ttl_s)
             renewal = _Renewal(job.queue, job.ttl_s, [job])
@@ -233,8 +233,7 @@ class Renewer:
         job.end()
         ending = ClaimOutcome(job.claim, "done" if job.state == "returned" else "give_back")
         with suppress(ClientError):
-            # The poison flag is a key which says that the job runs alone. If it outlasted the claim, it would count as
-            # proof that the item has killed its process. `comparison` holds only while the job has its claim.
+            # A poison flag that outlasted the claim would count as proof that the item has killed its process.
             if job.poison_flag:
                 spare.kv.txn([job.comparison], [Delete(job.poison_flag)])
             _send(spare, self._claims.request(job.queue, endings=[ending]))

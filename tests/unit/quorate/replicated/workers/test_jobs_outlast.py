@@ -14,7 +14,7 @@ import pytest
 
 from quorate import Client, LeaseLost, NoLeader, StoreFull, SyncClient, command, consume
 from quorate.replicated.calls.fence import FENCE
-from quorate.replicated.workers import claims, consumers, executors, failures, full_store, renewals, stops
+from quorate.replicated.workers import claims, consumers, executors, full_store, renewals, stops, suspects
 from quorate.testing import MemoryClient
 from tests.support.command import ROOT, environment
 from tests.support.consumer import Tally
@@ -312,7 +312,7 @@ def test_a_suspect_whose_last_run_is_cut_short_is_not_taken_for_a_killer(memory,
 
 
 def test_a_hung_job_does_not_hold_up_a_suspect_for_ever(memory, monkeypatch):
-    monkeypatch.setattr(failures, "ALONE_S", 0.05)
+    monkeypatch.setattr(suspects, "ALONE_S", 0.05)
     tally, other = Tally.on(memory), Tally.on(memory, "other")
     other.add(1)
     with consume(other.jobs, hang, stop_s=0), consume(tally.jobs, tally.count):

@@ -204,7 +204,8 @@ class ClusterUpkeep(SchemaUpkeep):
                 gate.close_if_restored(revision)
             return
         if written:
-            for upkeep in [self, *self.joined.values()]:
+            upkeeps: list[ClusterUpkeep] = [self, *self.joined.values()]
+            for upkeep in upkeeps:
                 if upkeep.gate:
                     upkeep.gate.close_if_restored(revision)
         self.begin_due_work(written)

@@ -14,8 +14,7 @@ that run or take its answer later.
 - If the run is interrupted or outlasts `timeout_s`, another watcher begins one.
 - An exception is not shared, nor a value that cannot be copied. Each watcher then runs the query itself.
 
-Two queries are equal if they have the same client, instance, method, arguments and context variables, and run in the
-same singleton or job, if any (`identity_of`). Tasks share runs only within one event loop, and threads with threads.
+query_identity.py says which queries are equal. Tasks share runs only within one event loop, and threads with threads.
 
 Threads may race here, since only the choice of who makes a run has a lock. The worst outcome is one more run.
 """
@@ -25,26 +24,21 @@ from __future__ import annotations
 import asyncio
 import os
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Hashable, Iterator
+from collections.abc import Callable, Hashable
 from concurrent.futures import Future
-from contextvars import copy_context
 from copy import copy
-from datetime import date, timedelta, tzinfo
-from datetime import time as time_of_day
-from decimal import Decimal
-from enum import Enum
+from enum import Enum, auto
 from functools import partial
 from itertools import count
-from typing import Any, Final
-from uuid import UUID
+from typing import Any, Final, NamedTuple
 from weakref import WeakValueDictionary
 
 from quorate.internals import async_client, timeout_of
 from quorate.replicated.backends import Backend, ClusterBackend
 from quorate.replicated.calls.call import CallOutcome
 from quorate.replicated.calls.client_loop import make_future, submit
-from quorate.replicated.calls.fence import FENCE, current_guard, wait_while_held
-from quorate.replicated.encoding.values import SCALARS, field_names
+from quorate.replicated.calls.fence import current_guard, wait_while_held
+from quorate.replicated.query_identity import can_be_copied
 from quorate.replicated.transactions.transaction import Transaction
 from quorate.watch import is_transient
 from transport.client.entered_loop import rest_loops
@@ -53,11 +47,6 @@ from transport.system.greenlets import original, sleep_in_process
 
 RETRY_S: Final = 0.1
 """How long a watcher pauses after a run has met an outage."""
-
-_IMMUTABLE: Final = (date, time_of_day, timedelta, tzinfo, Decimal, UUID)
-_UNREAD_VARIABLES: Final = ("quorate", "current_context")
-"""The prefixes of the names of Quorate's and OpenTelemetry's context variables. No answer depends on those, but their
-values differ between visitors, and would keep all queries apart."""
 
 _tick: Final = count(1).__next__
 """Returns the next *tick*, a number that orders the runs and the writes of this process.
@@ -98,27 +87,34 @@ class SharedResult:
             self._changed.cancel()
 
 
-class _SharedRun:
-    """A run that other watchers wait for. Once `over` is done, at most one of the other three fields is set.
+class _NoAnswer(Enum):
+    """Why a shared run has no answer for the watchers that have waited for it."""
 
-    None of them is set if the run was interrupted, or is still going after the client's `timeout_s`.
-    """
+    UNFINISHED = auto()
+    """It was interrupted, or is still going after the client's `timeout_s`. Another watcher begins a run at once."""
+    OUTAGE = auto()
+    """It has failed for lack of a cluster. The watchers pause, and then share another run."""
+    PRIVATE = auto()
+    """It has ended with an exception or a value that cannot be shared. Each watcher runs the query itself."""
+
+
+class _SharedRun:
+    """A run that other watchers wait for. They read its `result` once `over` is done."""
 
     def __init__(self, backend: ClusterBackend) -> None:
-        self.answer: SharedResult | None = None
-        self.has_met_outage = False
-        """Whether the run has failed for lack of a cluster. The waiting watchers then pause, and share another run."""
-        self.is_private = False
-        """Whether the run has ended with an exception or a value that cannot be shared.
-
-        Each watcher then runs alone.
-        """
+        self.result: SharedResult | _NoAnswer = _NoAnswer.UNFINISHED
         self.over = submit(async_client(backend.client), partial(asyncio.sleep, timeout_of(backend.client)))
         """A future that is done when the other watchers should stop waiting.
 
         It is a sleep of `timeout_s` on the client's event loop, and the end of the run cancels it. A cancelled future
         is done too, so this one future stands both for the end of the run and for the timeout of a run that is stuck.
         """
+
+
+class _OwnRun(NamedTuple):
+    """Tells a watcher that it has to make this run itself."""
+
+    run: _SharedRun
 
 
 class _SharedQuery:
@@ -134,12 +130,10 @@ class _SharedQuery:
         # `original` gives a lock for real threads, even if gevent has patched the module.
         self._lock = original("_thread", "RLock")()
 
-    def find(self, not_before: int) -> tuple[SharedResult | _SharedRun, bool]:
-        """Find the next answer for a watcher, which takes none from a run that began before the tick `not_before`.
+    def find_or_begin(self, not_before: int) -> SharedResult | _SharedRun | _OwnRun:
+        """Return the latest answer if that still holds, or else the run that is under way, or else a new run.
 
-        - (answer, False): the latest answer is recent enough, and nothing that it has read has changed.
-        - (run, False): another watcher is making this run, and the caller can wait for it.
-        - (run, True): no run is under way, so the caller has to make this new one.
+        not_before: The caller takes no answer from a run that began before this tick.
         """
         with self._lock:
             # Another thread may end the run meanwhile. It publishes the answer before it ends `over`, so by reading the
@@ -147,12 +141,14 @@ class _SharedQuery:
             running = self._run if self._run and not self._run.over.done() else None
             latest = self.latest
             if latest and latest.began > not_before and not latest.changed().done():
-                return latest, False
-            self._run = running or _SharedRun(self.backend)
-            return self._run, running is None
+                return latest
+            if running:
+                return running
+            self._run = _SharedRun(self.backend)
+            return _OwnRun(self._run)
 
     def publish(self, answer: SharedResult) -> None:
-        """Keep an answer for the watchers that come later, and begin to watch it, so that `find` knows if it holds."""
+        """Keep an answer for the watchers that come later, and begin to watch it, so that we know whether it holds."""
         answer.is_shared = True
         answer.holders.add(self)
         answer.changed()
@@ -234,19 +230,20 @@ class QueryWatcher(ABC):
         # a shared answer may be outdated by a change of which the client has yet to hear.
         if shared is None or len(shared.watchers) == 1 or self._answer is None:
             return await self._run_alone()
-        found, is_own = shared.find(self._not_before)
+        found = shared.find_or_begin(self._not_before)
         if isinstance(found, SharedResult):
             return found
-        if is_own:
-            return await self._run_for(shared, found)
+        if isinstance(found, _OwnRun):
+            return await self._run_for(shared, found.run)
         await self._wait(_own_future(found.over))
         current_guard()
-        if found.has_met_outage:
-            await self._sleep(RETRY_S)
-        elif found.is_private:
+        result = found.result
+        if isinstance(result, SharedResult):
+            return result if result.began > self._not_before else None
+        if result is _NoAnswer.PRIVATE:
             return await self._run_alone()
-        if found.answer and found.answer.began > self._not_before:
-            return found.answer
+        if result is _NoAnswer.OUTAGE:
+            await self._sleep(RETRY_S)
         return None
 
     async def _run_alone(self) -> SharedResult:
@@ -258,15 +255,14 @@ class QueryWatcher(ABC):
         try:
             answer = await self._run_alone()
             # If the program has changed an argument meanwhile, the answer may be to another query than the others'.
-            if self._identity() == shared.identity and _can_be_copied(answer.outcome.value):
+            if self._identity() == shared.identity and can_be_copied(answer.outcome.value):
                 shared.publish(answer)
-                run.answer = answer
+                run.result = answer
             else:
-                run.is_private = True
+                run.result = _NoAnswer.PRIVATE
             return answer
         except Exception as error:
-            run.has_met_outage = is_transient(error)
-            run.is_private = not run.has_met_outage
+            run.result = _NoAnswer.OUTAGE if is_transient(error) else _NoAnswer.PRIVATE
             raise
         finally:
             run.over.cancel()
@@ -378,86 +374,3 @@ def _own_future(shared: Future[None]) -> Future[None]:
 
     shared.add_done_callback(end)
     return own
-
-
-# --- which queries are equal ------------------------------------------------------------------------------------------
-
-
-def identity_of(handle: Any, method: object, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Hashable:
-    """Return all that a query's answer may depend on apart from the store, or None if its runs cannot be shared.
-
-    handle: the object from `on`, whose `method` is watched.
-
-    Arguments that are plain data count by their content. Any other argument counts by its identity, as does the value
-    of a context variable unless it is a scalar. FENCE has the singleton or the job that is running, if any.
-    """
-    backend = handle._quorate_backend
-    has_stand_ins = any(map(callable, vars(handle).values()))  # A test has replaced a method of this handle.
-    if has_stand_ins or not isinstance(backend, ClusterBackend):
-        return None
-    try:
-        arguments = _fingerprint((args, kwargs), _Same)
-    except Exception:  # They contain themselves, or refuse to be taken apart.
-        return None
-    variables = frozenset(
-        (variable, _fingerprint(value, _Same) if type(value) in SCALARS else _Same(value))
-        for variable, value in copy_context().items()
-        if not variable.name.startswith(_UNREAD_VARIABLES)
-    )
-    return backend.client, backend.prefix, type(handle), method, arguments, variables, FENCE.get()
-
-
-class _Same:
-    """Wraps an object so that it is compared and hashed by identity."""
-
-    def __init__(self, value: object) -> None:
-        self._value = value
-
-    def __eq__(self, other: object) -> bool:
-        return isinstance(other, _Same) and self._value is other._value
-
-    def __hash__(self) -> int:
-        return id(self._value)
-
-
-def _fingerprint(value: Any, other: Callable[[object], Hashable]) -> Hashable:
-    """A hashable form of a value, which is equal only for data that a query cannot tell apart.
-
-    So it differs for 1 and True, and for one moment in two time zones, although `==` finds those equal.
-
-    Plain data is scalars, enums, classes, collections, records, and the types in _IMMUTABLE.
-
-    other: gives the fingerprint of any other object, such as a client.
-    """
-    kind: Any = type(value)
-    if kind in (float, bytearray):  # 0.0 equals -0.0, and a bytearray has no hash.
-        return kind, repr(value)
-    if kind in SCALARS:
-        return kind, value
-    if isinstance(value, Enum | type):
-        return _Same(value)
-    if kind in (list, tuple, set, frozenset):
-        parts = value
-    elif kind is dict:
-        parts = value.items()
-    elif isinstance(value, (*_IMMUTABLE, dict, list, tuple)) or field_names(kind) is not None:
-        # This is a record, a subclass of a collection, or a value such as a date. `__reduce_ex__` gives all that `copy`
-        # would rebuild it from, even state outside of its fields. We skip the first part, which is the function that
-        # rebuilds it. The items of a list or a dict come as iterators.
-        parts = [[*part] if isinstance(part, Iterator) else part for part in value.__reduce_ex__(4)[1:]]
-    else:
-        return other(value)
-    return kind, tuple(_fingerprint(part, other) for part in parts)
-
-
-def _can_be_copied(value: object) -> bool:
-    """Whether a value is plain data throughout, so that each loop can get its own copy, and change that freely.
-
-    We need no fingerprint here. We only use the walk of `_fingerprint` to collect the objects that are not plain data.
-    """
-    others: list[object] = []
-    try:
-        _fingerprint(value, others.append)
-    except Exception:
-        return False
-    return not others

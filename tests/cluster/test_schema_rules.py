@@ -819,7 +819,7 @@ def test_an_edit_reads_the_rows_only_if_an_indexed_field_has_a_validator(
     """A check that reads them shows its progress."""
     parts = {"kind": kind, "rows": TABLE + " = Table(unique=['name'])"}
     site.deploy(row, **parts).do("app.rows.update({key: Row(name=str(key)) for key in range(9)})")
-    monkeypatch.setattr("quorate.replicated.schema.store_check._PAGE_ROWS", 4)
-    monkeypatch.setattr("quorate.replicated.schema.store_check._FIRST_PROGRESS_S", 0)
+    monkeypatch.setattr("quorate.replicated.schema.store_access.PAGE_ROWS", 4)
+    monkeypatch.setattr("quorate.replicated.schema.store_access._FIRST_PROGRESS_S", 0)
     assert not site.deploy(row, head="# an edit", **parts).refusal
     assert bool(re.search(r"checked against the stored data: \d+ of \d+ keys", caplog.text)) == reads_rows

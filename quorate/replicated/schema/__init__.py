@@ -16,6 +16,8 @@ changes that default to `Role.ADMIN.value`. Its first call goes like this:
 `check_shape` runs step 4 too (dry_run.py), with a committed file in place of the registry and sample rows in place
 of the table (shape_file.py, samples/). That is why it gives the same ids.
 
+store_check.py makes its requests through store_access.py, and leaves a new unique index to unique_indexes.py.
+
 The other files describe or compare one aspect of a class:
 
 - diff.py: the types of two versions, and the findings with their ids

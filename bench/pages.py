@@ -154,8 +154,8 @@ def _worst_loop(figures: Figures) -> str:
     rows = [dict(zip(figures.heads, row, strict=True)) for row in figures.rows]
     row = min(rows, key=lambda row: float(row["ratio"].strip("*")))
     return (
-        f"The worst loop over rows is {row['loop']}: for {row['passes']} rows it takes {row['Quorate']} of processor "
-        f"time, and PostgreSQL {row['PostgreSQL']}."
+        f'Among the loops over rows, the worst is "{row["loop"]}". For {row["passes"]} passes, Quorate takes\n'
+        f"{row['Quorate']} of processor time, and PostgreSQL {row['PostgreSQL']}."
     )
 
 

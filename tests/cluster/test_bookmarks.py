@@ -343,7 +343,7 @@ def test_the_checker_fails_without_the_comparison_of_revisions(cluster, monkeypa
 
 @pytest.fixture
 def repeating(monkeypatch):
-    """A checker whose clients use their kept answers for a long time, on which no promise of order may depend."""
+    """A checker whose clients use their read caches for a long time, on which no promise of order may depend."""
     monkeypatch.setattr(read_cache, "FRESH_S", 0.2)
     return RepeatChecker(Random(0), monkeypatch)
 

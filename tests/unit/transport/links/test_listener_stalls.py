@@ -213,7 +213,7 @@ async def test_the_sockets_of_the_program_are_left_as_they_are(monkeypatch):
         with socket.create_server(("127.0.0.2", port_of(server.address))) as theirs, ExitStack() as stack:
             stack.callback(socket.setdefaulttimeout, None)
             socket.setdefaulttimeout(PATIENCE_S)
-            block_until(lambda: takes_no_connection(server), "the brake acts")
+            block_until(lambda: takes_no_connection(server), "the backpressure acts")
 
             socket.create_connection(theirs.getsockname()).close()
             assert os.get_blocking(theirs.fileno())

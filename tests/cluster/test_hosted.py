@@ -199,9 +199,9 @@ def test_sigterm_is_left_alone_in_a_thread_or_beside_a_handler(host: Host, progr
 NEW_WORKER = """
 import asyncio
 from quorate import Replicated, hosted
-from quorate.replicated.schema import gate
+from quorate.replicated.schema import readiness
 
-gate._FIRST_VERDICTS_S = 60  # This machine may be busy.
+readiness._FIRST_VERDICTS_S = 60  # This machine may be busy.
 
 class Room(Replicated):
     topic: str = ""
@@ -247,9 +247,9 @@ SCRIPT_OF_THE_NEXT_RELEASE = """
 import asyncio
 from dataclasses import dataclass
 from quorate import Replicated, Table, hosted
-from quorate.replicated.schema import gate
+from quorate.replicated.schema import readiness
 
-gate._FIRST_VERDICTS_S = 60
+readiness._FIRST_VERDICTS_S = 60
 
 @dataclass
 class Guest:

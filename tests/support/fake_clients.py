@@ -11,4 +11,4 @@ class _AllOpen(dict):
 def pretend_open(client):
     """Its classes skip the schema check, because that check goes past the `read` that such a client overrides."""
     client.is_open = True
-    gate._of(client).by_class = _AllOpen()
+    gate._gates[client] = _AllOpen()

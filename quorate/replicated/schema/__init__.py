@@ -17,6 +17,7 @@ changes that default to `Role.ADMIN.value`. Its first call goes like this:
 of the table (shape_file.py, samples/). That is why it gives the same ids.
 
 store_check.py makes its requests through store_access.py, and leaves a new unique index to unique_indexes.py.
+readiness.py begins the same check without a call, so that a refused release gets neither requests nor jobs.
 
 The other files describe or compare one aspect of a class:
 

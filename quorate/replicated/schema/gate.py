@@ -14,10 +14,8 @@ client's loop and is shared by all waiting calls. From then on, a call only has 
 Every state but UNCHECKED is a *verdict*. A failed request, as in an outage, gives none and changes no state. The call
 fails as any call would, and the next one asks again. Any other error of the check is only logged, and the gate opens.
 
-A check can also begin without a call, because the functions at the end answer for all gates of a client. The workers
-wait for them, and `hosted` asks them in `is_ready()`, which answers the readiness *probes* of a load balancer. So a
-refused release gets neither jobs nor requests. Those checks also cover classes that the program has only imported.
-POSTPONED keeps such a check from writing anything for a class that may never be used.
+A check can also begin without a call, for a worker or a load balancer's *probe* (readiness.py). Such checks also cover
+classes that the program has only imported. POSTPONED keeps them from writing anything for a class that is never used.
 
 The check compares the class with the *registry*, which is the stored list of its earlier versions, also called its
 *shapes* (registry.py). A version that is in the list passes at once, because this is only a restart. A gate has one
@@ -28,7 +26,6 @@ something to be compared with.
 from __future__ import annotations
 
 import asyncio
-from collections import defaultdict
 from collections.abc import Collection
 from concurrent.futures import Future
 from contextlib import suppress
@@ -36,35 +33,29 @@ from copy import copy
 from enum import Enum, auto
 from functools import partial
 from math import inf
-from time import monotonic, sleep
-from typing import Final
+from time import monotonic
+from typing import Final, TypeAlias
 from weakref import WeakKeyDictionary, WeakSet
 
 from quorate.client import Client
 from quorate.errors import HarmfulChange, StoreFull
-from quorate.internals import async_client, finish_before_close, granted_prefixes, spawn, timeout_of
-from quorate.memory import AsyncMemoryClient
+from quorate.internals import finish_before_close, granted_prefixes, spawn, timeout_of
 from quorate.replicated.calls.client_loop import submit
-from quorate.replicated.encoding.layout import instance_prefix
 from quorate.replicated.schema.class_schema import ClassSchema
 from quorate.replicated.schema.store_check import StoreCheck
-from quorate.sync_client import AnyClient
 from storage.kv.messages.layout import shape_keys
 from storage.kv.state.keyspace import PLAUSIBLE_US
 from transport.client.errors import ClientError, NoLeader, OutcomeUnknown, Overloaded, Unreachable
 from transport.system.forks import is_uwsgi_master
 from transport.telemetry.logs import logger
 
-_RECHECK_S: Final = 1.0
+RECHECK_S: Final = 1.0
 _RECHECK_FACTOR: Final = 10
-"""A refused class is checked again after `_RECHECK_S`, plus this many times the duration of its last check. A check may
+"""A refused class is checked again after `RECHECK_S`, plus this many times the duration of its last check. A check may
 read many rows, and must not keep the servers busy."""
 _GRACE_S: Final = 0.15
 """A call waits this much longer than the client's timeout. The check's own request then times out first, and its error
 says more than the gate's would."""
-_FIRST_VERDICTS_S: Final = 0.5
-"""How long a starting process waits for its first checks, so that its first probe can already succeed."""
-_POLL_S: Final = 0.01
 _RESTORE_LEAP: Final = 50_000
 """A revision that leaps by more than this shows a restore, which sets the revision to the Unix time in microseconds.
 
@@ -94,13 +85,14 @@ class SchemaGate:
 
     def __init__(self, declared: ClassSchema, prefix: str, key: str, *, is_stale: bool = False) -> None:
         self.declared, self._prefix, self._key, self._is_stale = declared, prefix, key, is_stale
-        self._state = _GateState.UNCHECKED if key else _GateState.OPEN
+        can_check = bool(key)
+        self._state = _GateState.UNCHECKED if can_check else _GateState.OPEN
         self.is_open = self._state is _GateState.OPEN
         """Whether the state is OPEN. It is a plain attribute because every call reads it, and only `_enter` changes
         it."""
         self.refusal: HarmfulChange | None = None
         """Why a check has refused the class. It stays until a check passes."""
-        self.is_stored = not key
+        self.is_stored = not can_check
         """Whether this process has put the class into the registry, or is doing that, or cannot."""
         self.of_stale = self if is_stale else SchemaGate(declared, prefix, key, is_stale=True)
         """A second gate, for the queries that must work without a quorum. Its check reads one server's copy.
@@ -118,7 +110,7 @@ class SchemaGate:
         self._has_seen_restore = False
         """Whether the store has been restored while this process ran. Its further checks then do not move its release
         up to be the last one in the registry, as the check of a starting process does."""
-        self._revision: float = 0 if key else inf
+        self._revision: float = 0 if can_check else inf
         """The latest revision at which the verdict is known to hold. It is infinity if the gate cannot check, so that
         no restore closes it."""
 
@@ -231,7 +223,7 @@ class SchemaGate:
             self.refusal = error.with_traceback(None)  # Its frames refer to the client.
             if not self.is_open:  # If this is a second gate, its main gate may have opened it in the meantime.
                 self._enter(_GateState.REFUSED)
-            self._recheck_at = monotonic() + _RECHECK_S + _RECHECK_FACTOR * (monotonic() - began)
+            self._recheck_at = monotonic() + RECHECK_S + _RECHECK_FACTOR * (monotonic() - began)
             return None
         except ClientError as error:
             return error.with_traceback(None)
@@ -278,28 +270,16 @@ class SchemaUnchecked(BaseException):
         self.gate = gate
 
 
-class _ClientGates:
-    """The gates of one client."""
+_Gates: TypeAlias = dict[ClassSchema, dict[str, SchemaGate]]
 
-    def __init__(self) -> None:
-        self.by_class: dict[ClassSchema, dict[str, SchemaGate]] = {}
-        """A class's gates by the key of their registry. Any thread may add one, so loops go over copies."""
-        self.was_asked = False
-        """Whether `are_schemas_checked` has had its one wait."""
-        self.has_been_ready = False
-        """Whether there has been a moment at which each class had passed or plainly fitted. It never becomes False
-        again."""
-        self.plainly_fitting: set[ClassSchema] = set()
-        """The classes that *plainly fit*: `look_ahead` has seen, without reading rows, that their check will pass."""
-
-
-_clients: Final[WeakKeyDictionary[Client, _ClientGates]] = WeakKeyDictionary()
+_gates: Final[WeakKeyDictionary[Client, _Gates]] = WeakKeyDictionary()
 DECLARED: Final[WeakSet[ClassSchema]] = WeakSet()
 """The classes of this process that have a name."""
 
 
-def _of(client: Client) -> _ClientGates:
-    return _clients.get(client) or _clients.setdefault(client, _ClientGates())
+def gates_of(client: Client) -> _Gates:
+    """A client's gates, by their class and their registry's key. Any thread may add one, so loop over copies."""
+    return _gates.get(client) or _gates.setdefault(client, {})
 
 
 def schema_gate_of(client: Client, declared: ClassSchema, prefix: str) -> SchemaGate:
@@ -309,103 +289,5 @@ def schema_gate_of(client: Client, declared: ClassSchema, prefix: str) -> Schema
     # take the first that the client may read, because a program that lists or watches its class's prefix should not
     # find the registry among its rows.
     key = next((key for key in shape_keys(prefix) if key.startswith(granted)), "")
-    gates = _of(client).by_class.setdefault(declared, {})
+    gates = gates_of(client).setdefault(declared, {})
     return gates.get(key) or gates.setdefault(key, SchemaGate(declared, prefix, key))
-
-
-def are_schemas_checked(caller: AnyClient) -> bool:
-    """Answer a probe: whether the program may serve with this client. This also begins the checks that are due.
-
-    The answer is False until each class has passed, been postponed or plainly fits. From then on, it is False only
-    while a class is refused, or while the client is not connected.
-
-    The first time, a blocking client waits briefly for the verdicts, because otherwise each worker that a web server
-    replaces would fail a probe. An asyncio client cannot wait here, and relies on `look_ahead` instead.
-    """
-    try:
-        client = async_client(caller)
-        if isinstance(client, AsyncMemoryClient):
-            return True
-        gates = _of(client)
-        if not gates.has_been_ready:  # A class that has had no call yet has no gate, so we make one for it.
-            for declared, prefix in _classes_to_expect({used.name for used in gates.by_class.copy()}):
-                schema_gate_of(client, declared, prefix)
-        waiting = _begin_due_checks(client)
-        is_blocking = caller is not client  # `async_client` returns an asyncio client as it is.
-        if is_blocking and not gates.was_asked:
-            gates.was_asked = True
-            until = monotonic() + _FIRST_VERDICTS_S
-            while not all(gate.has_verdict for gate in waiting) and monotonic() < until:
-                sleep(_POLL_S)
-            waiting = _begin_due_checks(client)
-    except Unreachable:
-        return False
-    # The flag stays set, so that a class which is first used later does not take a replica out of service for the
-    # moment of its check.
-    gates.has_been_ready = gates.has_been_ready or all(gate.declared in gates.plainly_fitting for gate in waiting)
-    return gates.has_been_ready and not any(gate.refusal for gate in waiting)
-
-
-async def look_ahead(client: Client, *, waits: bool) -> None:
-    """Note the classes that plainly fit, so that a probe need not wait for their verdicts.
-
-    This must not change the store, because the process may be a script that never uses the classes it imports.
-    waits: whether to wait briefly for the result.
-    """
-
-    async def look(declared: ClassSchema, prefix: str) -> None:
-        with suppress(Exception):  # The check will meet the same error, and knows what to do with it.
-            if await StoreCheck(client, declared, prefix, is_stale=False).plainly_fits():
-                _of(client).plainly_fitting.add(declared)
-
-    looks = [spawn(client, look(declared, prefix)) for declared, prefix in _classes_to_expect(set())]
-    if looks and waits:
-        await asyncio.wait(looks, timeout=_FIRST_VERDICTS_S)
-
-
-def _classes_to_expect(used_names: set[str]) -> list[tuple[ClassSchema, str]]:
-    """Return the classes that the program will probably use, each with its default instance's prefix.
-
-    used_names: the stored names (`name=`) to leave out, because their classes have gates already.
-
-    A class `is_bound` once the program has made an object of it. But a program may do that only in its requests, so any
-    imported class counts. Among several classes of one name, some may be there only for a migration or a test. We
-    prefer those that are bound, and then a subclass to its base. If that leaves more than one, we expect none.
-    """
-    by_name: dict[str, list[ClassSchema]] = defaultdict(list)
-    for declared in DECLARED.copy():
-        by_name[declared.name].append(declared)
-    found = []
-    for name in by_name.keys() - used_names:
-        candidates = [declared for declared in by_name[name] if declared.is_bound] or by_name[name]
-        bases = {base for declared in candidates for base in declared.cls.__mro__[1:]}
-        leaves = [declared for declared in candidates if declared.cls not in bases]
-        if len(leaves) == 1:
-            found.append((leaves[0], instance_prefix(name, "default")))
-    return found
-
-
-def _begin_due_checks(client: Client) -> list[SchemaGate]:
-    """Begin the checks that are due. Returns the gates that are refused or have no verdict."""
-    gates = (gate for by_key in _of(client).by_class.copy().values() for gate in by_key.copy().values())
-    waiting = [gate for gate in gates if gate.refusal or not gate.has_verdict]
-    for gate in waiting:
-        gate.begin(client)
-    return waiting
-
-
-def has_refusal(client: Client) -> bool:
-    """Whether a class of a client is refused."""
-    return any(gate.refusal for gate in _begin_due_checks(client))
-
-
-async def until_schemas_checked(client: Client) -> None:
-    """Wait until each gate of a client has a verdict and none is refused, or until the client is closed.
-
-    Workers call this, because a refused release must leave the background work to the old one.
-    """
-    pause_s = _POLL_S
-    with suppress(Unreachable):
-        while client.is_open and _begin_due_checks(client):
-            await asyncio.sleep(pause_s)
-            pause_s = min(1.5 * pause_s, _RECHECK_S / 4)

@@ -31,6 +31,7 @@ The files are:
 - full_store.py: parks the jobs that a full store has refused
 - overdue.py: what waits for a handler that runs on beyond its time limit
 - stops.py: when consumers stop, and how long their jobs may go on
+- stop_hooks.py: stops consumers when their client is closed or their process ends
 - shutdown.py: what a stopping consumer does with its jobs
 - draining.py: which jobs a consumer still takes while `run` stops
 - schedules.py: `schedule`, which appends jobs at due times

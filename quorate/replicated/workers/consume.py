@@ -30,7 +30,7 @@ from quorate.replicated.workers.background import BackgroundTask
 from quorate.replicated.workers.consumers import CONCURRENCY_MAX, ConsumerSettings, RunningConsumer
 from quorate.replicated.workers.executors import HandlerExecutor
 from quorate.replicated.workers.handlers import JobHandler
-from quorate.replicated.workers.stops import release_sigterm
+from quorate.replicated.workers.stop_hooks import install_hooks, release_sigterm
 from quorate.sync_client import AnyClient
 
 _INSTANCES_KEPT: Final = 1_024
@@ -148,7 +148,8 @@ class consume(BackgroundTask):  # noqa: N801 - it is used like a function, as co
         prefix, is_for_all = self._settings.queue.prefix, self._settings.is_for_all_instances
         # A store in memory has to know its consumers, so that a test's `drain` can wait for them.
         note_consumer(client, Consumer(prefix, is_for_all, consumer.has_token), ended)
-        consumer.stop.register(ended)  # The consumer also stops when its client is closed, or the process ends.
+        consumer.stop.register(ended)
+        install_hooks(consumer.stop.client)
         # `stop` waits for this future. It can be done before `ended`, if a plain function runs on beyond `stop_s`.
         return consumer.stop.released
 

@@ -34,7 +34,8 @@ from quorate.replicated.workers.failures import RECYCLED, RetryPolicy
 from quorate.replicated.workers.handlers import JobHandler
 from quorate.replicated.workers.jobs import ClaimedJob
 from quorate.replicated.workers.renewals import Renewer
-from quorate.replicated.workers.stops import ConsumerStop, hold_exit
+from quorate.replicated.workers.stop_hooks import hold_exit
+from quorate.replicated.workers.stops import ConsumerStop
 from transport.util.text import counted
 
 _CANCEL_S: Final = 0.25

@@ -35,7 +35,7 @@ from quorate.key_value import check_key, check_ttl
 from quorate.lock import check_name
 from quorate.replicated.calls.client_loop import call_soon, is_on_loop, submit, wait_for
 from quorate.replicated.calls.fence import FENCE, ClaimFence, Fence
-from quorate.replicated.schema.gate import until_schemas_checked
+from quorate.replicated.schema.readiness import until_schemas_checked
 from quorate.replicated.workers.background import BackgroundTask, until_stop
 from quorate.replicated.workers.django_connections import await_as_request, call_as_request
 from quorate.sync_client import AnyClient

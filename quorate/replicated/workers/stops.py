@@ -3,8 +3,7 @@
 A consumer stops when one of these sets its event `asked`:
 
 - the program, when it leaves the `with` block or calls `stop`
-- the close of its client (`_close` and `_close_blocking`)
-- the interpreter's exit (`_exit`), or a SIGTERM that has no handler (`_terminate`)
+- the close of its client, the interpreter's exit, or a SIGTERM that has no handler (stop_hooks.py)
 - the command `quorate run`, or `run` for short. When that is told to stop, it announces a *grace period*, after which
   it kills the process. There is no hook for this. `until_stop` polls for the announcement, and sets the event shortly
   before the kill. But if any consumer stops during the grace period, all others stop with it (`_check_grace`).
@@ -19,7 +18,6 @@ The module knows all consumers of the process, since they share the time that th
 from __future__ import annotations
 
 import asyncio
-import atexit
 import os
 import signal
 from collections.abc import Callable
@@ -27,18 +25,12 @@ from concurrent.futures import Future, InvalidStateError
 from contextlib import suppress
 from math import inf
 from time import monotonic
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
-from quorate.client import Client
-from quorate.hosting.sigterm import delay_sigterm, end_delay_of_sigterm
-from quorate.internals import before_close, finish_before_close
-from quorate.replicated.calls.client_loop import call_soon, make_future, wait_for
+from quorate.replicated.calls.client_loop import call_soon, make_future
 from quorate.replicated.workers.background import until_stop
-from quorate.sync_client import AnyClient, SyncClient
-from transport.client.entered_loop import EnteredLoop
-from transport.client.errors import Unreachable
+from quorate.sync_client import AnyClient
 from transport.system.grace import grace_left_s
-from transport.system.threads import before_pools_end
 
 STOP_S: Final = 8.0
 """How long jobs go on if no grace period is known. It is below the 10 s after which `docker stop` kills."""
@@ -54,10 +46,15 @@ after another has ended counts its time from the beginning of that one."""
 
 _stops: dict[ConsumerStop, None] = {}
 """The stops of all consumers that have not ended, as an ordered set. A forked child inherits its parent's."""
-_holding: dict[Future[None], int] = {}
-"""The work for which the interpreter's exit waits besides the consumers, each with the id of its process."""
 _exiting_pid = 0
 """The id of this process once it has begun to exit. It is no flag, because a forked child would inherit that."""
+
+
+class _StopTimes(NamedTuple):
+    """When a consumer's stop began and ended."""
+
+    began_at: float
+    ended_at: float
 
 
 class ConsumerStop:
@@ -96,8 +93,8 @@ class ConsumerStop:
         self._asked, self._stop_s = asked, stop_s
         self._made_at, self._began_at = monotonic(), inf
         """When the consumer was started, and when its jobs' time began to run, which is inf before its stop."""
-        self._previous_stop = -inf, -inf
-        """When the latest stop of another consumer began and ended. That consumer's `release` sets it."""
+        self._previous_stop = _StopTimes(-inf, -inf)
+        """The latest stop of another consumer. That consumer's `release` sets it."""
         self._killed_at, self._reserve_s = inf, 0.0
         """When `run` will kill the process, and how long before that the jobs end."""
 
@@ -110,20 +107,10 @@ class ConsumerStop:
         return self._killed_at < inf
 
     def register(self, ended: Future[None]) -> None:
-        """Install the hooks that stop the consumer with its client and its process. Call it in the program's thread."""
+        """Count the consumer among those of the process, until its task has `ended`."""
         self.ended = ended
         _stops[self] = None
-        # A SIGTERM without a handler would end the process at once. Have it wait for the consumers.
-        delay_sigterm(_terminate)
         ended.add_done_callback(self._forget)
-        before_close(self.client, _close_blocking if isinstance(self.client, SyncClient) else _close)
-        # `_exit` is registered twice. This hook runs before Python shuts its thread pools down, which jobs may need, if
-        # only to resolve a host name. But it does nothing if the program's other threads outlive its main thread.
-        before_pools_end(_exit)
-        # In that case `atexit` stops the consumers, after those threads. We register anew because the latest hook runs
-        # first, and the jobs may need whatever the earlier hooks would tear down.
-        atexit.unregister(_exit)
-        atexit.register(_exit)
 
     def _forget(self, ended: Future[None]) -> None:
         _stops.pop(self, None)
@@ -137,10 +124,9 @@ class ConsumerStop:
     async def until_asked(self) -> None:
         """Wait for the stop, and start its clock."""
         await until_stop(self._asked, self._announce)
-        previous_began_at, previous_ended_at = self._previous_stop
-        now = monotonic()
-        is_in_a_row = now < previous_ended_at + _IN_A_ROW_S
-        self._began_at = previous_began_at if is_in_a_row else now
+        previous, now = self._previous_stop, monotonic()
+        is_in_a_row = now < previous.ended_at + _IN_A_ROW_S
+        self._began_at = previous.began_at if is_in_a_row else now
         self._check_grace()
         # If `run` is stopping, no worker will follow this one, so it does not count as recycled.
         self.is_recycled = not self._is_in_grace_period and _has_served_its_requests()
@@ -152,9 +138,9 @@ class ConsumerStop:
         """Let `consume.stop` return, or raise this error. Tell the other consumers when this stop began and ended."""
         if self.released.done():
             return
-        times = self._began_at, monotonic()
+        times = _StopTimes(self._began_at, monotonic())
         has_begun = self._began_at < inf  # A consumer that fails or is cancelled ends without a stop.
-        for other in _running():
+        for other in running_stops():
             # A consumer that was started during this stop is not nested with this one, so it keeps its full time.
             was_running = other._made_at <= self._began_at
             if was_running and has_begun:
@@ -203,7 +189,7 @@ class ConsumerStop:
         In any other process, it comes when the client is being closed.
         """
         if self.ends_process():
-            return not any(other.is_waiting for other in _running())
+            return not any(other.is_waiting for other in running_stops())
         return self.is_closing
 
     def _check_grace(self) -> None:
@@ -215,7 +201,7 @@ class ConsumerStop:
             return
         # A program stops its consumers one after another. The later ones would go on taking jobs meanwhile, and then
         # have no time left for them.
-        for stop in (self, *_running()):
+        for stop in (self, *running_stops()):
             stop._reserve_s, stop._killed_at = _reserve_of(left_s), monotonic() + left_s
             stop.is_recycled = False
             stop.ask()
@@ -249,91 +235,13 @@ def is_exiting() -> bool:
     return _exiting_pid == os.getpid()
 
 
-def hold_exit(future: Future[None]) -> None:
-    """Let the interpreter's exit wait for work that ends soon after `is_exiting`."""
-    _holding[future] = os.getpid()
-    future.add_done_callback(_holding.pop)
+def note_exit() -> None:
+    """Make `is_exiting` true from now on."""
+    global _exiting_pid  # noqa: PLW0603 - a fact of the process
+    _exiting_pid = os.getpid()
 
 
-def release_sigterm() -> None:
-    """Give SIGTERM its default again after the last consumer. Call it in the program's thread."""
-    if not _holding and all(stop.ended.done() for stop in _running()):
-        end_delay_of_sigterm()
-
-
-def _running() -> list[ConsumerStop]:
+def running_stops() -> list[ConsumerStop]:
     """The stops of the consumers that can still act: those of this process whose loops are open."""
     pid = os.getpid()
     return [stop for stop in _stops.copy() if stop.pid == pid and not stop.loop.is_closed()]
-
-
-def _ask_to_close(client: AnyClient, *, is_hurried: bool = False) -> list[Future[None]]:
-    """Stop the consumers of a client that is being closed, and return the futures of their ends."""
-    stops = [stop for stop in _running() if stop.client is client]
-    for stop in stops:
-        stop.is_closing, stop.is_hurried = True, is_hurried or stop.blocks_jobs()
-        stop.ask()
-    return [stop.ended for stop in stops]
-
-
-async def _close(client: AnyClient) -> None:
-    """The hook for closing an asyncio client. It waits until the client's consumers have ended."""
-    assert isinstance(client, Client)
-    try:
-        await asyncio.shield(asyncio.gather(*map(asyncio.wrap_future, _ask_to_close(client)), return_exceptions=True))
-    except asyncio.CancelledError:
-        # The close was cancelled, so the jobs get no more time. But their items must still go back, so we have the
-        # client wait a moment for that before it disconnects.
-        for ended in _ask_to_close(client, is_hurried=True):
-            finish_before_close(client, ended)
-        raise
-    release_sigterm()
-
-
-def _close_blocking(client: AnyClient) -> None:
-    """The hook for closing a SyncClient. It blocks until the client's consumers have ended."""
-    # A SyncClient's loop is an `EnteredLoop`, whose lock a thread holds while it begins a call. If this thread holds
-    # it, the close comes from a signal's handler that has interrupted such a call. The loop cannot run until the
-    # handler returns, so waiting would hang. The consumers then get no orderly stop here.
-    if not any(isinstance(stop.loop, EnteredLoop) and stop.loop.is_held() for stop in _running()):
-        _wait_for_all(_ask_to_close(client))
-        release_sigterm()
-
-
-def _wait_for_all(futures: list[Future[None]]) -> None:
-    for future in futures:
-        with suppress(Unreachable):  # closing the client has ended it
-            if not future.done():
-                wait_for(future)
-
-
-def _ask_to_exit() -> list[Future[None]]:
-    """Stop all consumers because the process is ending, and return the futures that it has to wait for."""
-    global _exiting_pid  # noqa: PLW0603 - a fact of the process
-    _exiting_pid = os.getpid()
-    stops = [stop for stop in _running() if stop.loop.is_running()]  # On a stopped loop, a consumer would never end.
-    for stop in stops:
-        stop.ask()
-    holding = [future for future, pid in _holding.copy().items() if pid == _exiting_pid]
-    return [future for future in (*(stop.ended for stop in stops), *holding) if not future.done()]
-
-
-def _exit() -> None:
-    _wait_for_all(_ask_to_exit())
-
-
-def _terminate() -> bool:
-    """The hook for SIGTERM. It stops all consumers, and returns whether the process has to wait for them.
-
-    A signal's handler cannot wait itself, because it may have interrupted the consumers' loop. So the signal is sent
-    again when the last consumer has ended. This hook then returns False, and the signal ends the process.
-    """
-
-    def send_again(_: object) -> None:
-        if all(future.done() for future in futures):
-            os.kill(os.getpid(), signal.SIGTERM)
-
-    futures = _ask_to_exit()
-    for future in futures:
-        future.add_done_callback(send_again)
-    return bool(futures)

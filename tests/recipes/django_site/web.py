@@ -14,7 +14,7 @@ from django.core.asgi import get_asgi_application
 from django.http import HttpResponse
 from django.urls import path
 
-from quorate.replicated.workers.stops import _running
+from quorate.replicated.workers.stops import running_stops
 
 os.environ["DJANGO_SETTINGS_MODULE"] = "settings"
 tasks = import_module("django.tasks" if django.VERSION >= (6,) else "django_tasks")
@@ -26,7 +26,7 @@ def announce(text):
     while text == "hold" and not Path("release").exists():
         time.sleep(0.05)
     if text == "outlast":  # The task ends only when its worker is being stopped.
-        while not any(stop._asked.is_set() for stop in _running()):
+        while not any(stop._asked.is_set() for stop in running_stops()):
             time.sleep(0.05)
         Path("finished").touch()
 

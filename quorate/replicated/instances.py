@@ -100,10 +100,11 @@ class _DeleteInstance:
         deletion = _Deletion(instance)
         deletion.backend.check_blocking("`await delete_instance.aio(...)`")
         assert not isinstance(deletion.client, Client), "the backend has refused a Client"
-        while deletion.start:
+        while not deletion.is_done:
             with deletion:
-                if pause_s := deletion.note(deletion.client.propose(deletion.command())):
-                    time.sleep(pause_s)
+                deletion.note(deletion.client.propose(deletion.command()))
+                if deletion.pause_s:
+                    time.sleep(deletion.pause_s)
 
     async def aio(self, instance: Replicated) -> None:
         """The same from asyncio."""
@@ -111,10 +112,11 @@ class _DeleteInstance:
         if not isinstance(deletion.client, Client):
             await asyncio.to_thread(self, instance)
             return
-        while deletion.start:
+        while not deletion.is_done:
             with deletion:
-                if pause_s := deletion.note(await deletion.client.propose(deletion.command())):
-                    await asyncio.sleep(pause_s)
+                deletion.note(await deletion.client.propose(deletion.command()))
+                if deletion.pause_s:
+                    await asyncio.sleep(deletion.pause_s)
 
 
 list_instances: Final = _ListInstances()
@@ -218,9 +220,9 @@ def _later_names(sought: str, found: str) -> Iterator[str]:
 
 
 class _Deletion:
-    """Chooses the commands that delete an instance. The caller sends them, blocking or not, until `start` is empty.
+    """Chooses the commands that delete an instance. The caller sends them, blocking or not, until it `is_done`.
 
-    Each command asks to delete the *current range*, from `start` to `_end`. If that is large, the servers go on
+    Each command asks to delete the *current range*, from `_start` to `_end`. If that is large, the servers go on
     deleting it by themselves, in steps, which is a *sweep*. The ranges come in this order:
 
     1. The keys after the counters, which are all of the instance's data.
@@ -247,7 +249,7 @@ class _Deletion:
         self.client = backend.client
         instance_start, self._end = prefix_span(key_bytes(backend.prefix))
         counters_start, counters_end = prefix_span(key_bytes(backend.prefix + KEY_COUNTERS))
-        self.start = counters_end
+        self._start = counters_end
         self._later = [(instance_start, counters_start)]
         """The ranges that follow, the next one last. Only keys that were put by hand sort before the counters."""
         self._definitions = prefix_span(key_bytes(backend.prefix + INDEXES))
@@ -255,31 +257,35 @@ class _Deletion:
         self._has_begun = False
         """Whether any command has made progress, so that some keys may be gone."""
         self._called_at = time.monotonic()
+        self.is_done = False
+        self.pause_s = 0.0
+        """How long the caller has to wait before the next command."""
 
     def command(self) -> bytes:
-        return ForStore(encode(etcd.DeleteRangeRequest(self.start, self._end)))
+        return ForStore(encode(etcd.DeleteRangeRequest(self._start, self._end)))
 
-    def note(self, answer: bytes) -> float:
-        """Take the answer to `command`, and choose the next range. Returns how many seconds to wait first."""
+    def note(self, answer: bytes) -> None:
+        """Take the answer to `command`, and choose the next range."""
         step = _decode_step(answer)
         if not isinstance(step, etcd.DeleteStep):
             raise Refused(f"cannot delete the instance: {step.message}")
         # `step.next` is the key from which to go on, or empty if the current range is gone.
-        if step.next == self.start:  # The servers cannot begin yet, or their sweep is not over. We ask again.
-            return step.pause_s(self.start, time.monotonic() - self._called_at)
+        if step.next == self._start:  # The servers cannot begin yet, or their sweep is not over. We ask again.
+            self.pause_s = step.pause_s(self._start, time.monotonic() - self._called_at)
+            return
         is_sweeping_data = not self._has_begun and step.next == self._end
         if is_sweeping_data:
             empty_range = self._end, self._end
             self._later.append(empty_range)
-            self.start, self._end = self._definitions
+            self._start, self._end = self._definitions
         elif step.next:
-            self.start = step.next
+            self._start = step.next
         elif self._later:
-            self.start, self._end = self._later.pop()
+            self._start, self._end = self._later.pop()
         else:
-            self.start = b""
+            self.is_done = True
         self._has_begun = True
-        return 0.0
+        self.pause_s = 0.0
 
     def __enter__(self) -> None:
         pass

@@ -39,6 +39,8 @@ from transport.util.text import shortened
 _ROUNDS_MAX: Final = 16
 """Each round runs the function from its start, which wastes more and more work. So after this many rounds, each
 remaining instance goes on alone, in one run that waits for its rows."""
+_MISSED: Final = object()
+"""Stands for the result of a run that has lacked a row, and has to be repeated."""
 
 
 class _QueryInstances:
@@ -165,11 +167,13 @@ class _Report[S: Replicated, R]:
             with working_set.collecting_misses():  # In here, a miss stops its run instead of waiting for a fetch.
                 for name, handle in [*waiting.items()]:
                     misses = len(working_set.missed)
-                    if self._finishes(handle, name, working_set, results):
+                    result = self._try_run(handle, name, working_set)
+                    if result is not _MISSED:
+                        results[name] = result
                         del waiting[name]
-                    # The run's last miss shows a scan of many pages. In rounds, that would begin anew for each page. So
-                    # we take back this run's misses, and let it go on alone afterwards.
                     elif is_long_scan(working_set.missed[-1]):
+                        # In rounds, a scan of many pages would begin anew for each page. So we take back this run's
+                        # misses, and let it go on alone afterwards.
                         del working_set.missed[misses:]
                         alone[name] = waiting.pop(name)
             if not waiting:
@@ -180,8 +184,8 @@ class _Report[S: Replicated, R]:
             results[name] = self._run_one(handle, name, _transaction_on(working_set))
         return results
 
-    def _finishes(self, handle: S, name: str, working_set: WorkingSet, results: dict[str, R]) -> bool:
-        """Make one run, and note its result. Returns False if it has missed a row, even if it caught the Restart."""
+    def _try_run(self, handle: S, name: str, working_set: WorkingSet) -> Any:
+        """Make one run, and return its result, or _MISSED if it has missed a row, even if it caught the Restart."""
         misses = len(working_set.missed)
         try:
             result = self._run_one(handle, name, _transaction_on(working_set))
@@ -189,11 +193,8 @@ class _Report[S: Replicated, R]:
             # After a miss, any error may come from the missing row, so we just run the function again later.
             if len(working_set.missed) == misses:
                 raise
-            return False
-        if len(working_set.missed) > misses:
-            return False
-        results[name] = result
-        return True
+            return _MISSED
+        return _MISSED if len(working_set.missed) > misses else result
 
     def _handle(self, name: str) -> S:
         """Make an instance's handle. Unlike `on`, this begins no background work, which could cost a request each."""

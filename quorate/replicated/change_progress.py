@@ -35,7 +35,7 @@ ONLY_EXCLUSIONS: Final = ("", "")
 """The checkpoint's `left` when no rows remain, but the stored exclusions have yet to be deleted."""
 
 
-class Phase(Enum):
+class ChangePhase(Enum):
     """The kind of work that a change has to do next."""
 
     CHANGE_ROWS = auto()
@@ -71,13 +71,13 @@ class Checkpoint(Struct, frozen=True, omit_defaults=True, rename={"exclusions": 
     """
 
     @property
-    def phase(self) -> Phase:
+    def phase(self) -> ChangePhase:
         """What comes after this checkpoint."""
         if self.exclusions:
-            return Phase.STORE_EXCLUSIONS
+            return ChangePhase.STORE_EXCLUSIONS
         if self.left == ONLY_EXCLUSIONS:
-            return Phase.DELETE_EXCLUSIONS
-        return Phase.COMPLETE if self.left is None else Phase.CHANGE_ROWS
+            return ChangePhase.DELETE_EXCLUSIONS
+        return ChangePhase.COMPLETE if self.left is None else ChangePhase.CHANGE_ROWS
 
     @property
     def has_had_exclusions(self) -> bool:

@@ -22,7 +22,7 @@ from quorate.client import Client
 from quorate.errors import Conflict, StoreFull
 from quorate.internals import granted_prefixes, may_write, plain_store
 from quorate.replicated.schema.class_schema import ClassSchema
-from quorate.replicated.schema.compatibility import CompatibilityCheck, Evidence, SchemaRisk
+from quorate.replicated.schema.compatibility import CompatibilityCheck, RiskEvidence, SchemaRisk
 from quorate.replicated.schema.diff import SchemaFinding
 from quorate.replicated.schema.registry import Registry, SchemaVersion
 from quorate.replicated.schema.store_access import PAGE_ROWS, StoreAccess, batches
@@ -200,9 +200,9 @@ class StoreCheck:
 
     async def _confirmed(self, risks: list[SchemaRisk]) -> _Findings:
         """Return the findings that the stored data bears out."""
-        found: _Findings = {risk.finding: None for risk in risks if risk.evidence is Evidence.NONE}
-        shown = await self._shown_by_values([risk for risk in risks if risk.evidence is Evidence.VALUE])
-        shown += await self._shown_by_absence([risk for risk in risks if risk.evidence is Evidence.ABSENCE])
+        found: _Findings = {risk.finding: None for risk in risks if risk.evidence is RiskEvidence.NONE}
+        shown = await self._shown_by_values([risk for risk in risks if risk.evidence is RiskEvidence.VALUE])
+        shown += await self._shown_by_absence([risk for risk in risks if risk.evidence is RiskEvidence.ABSENCE])
         for risk, key in shown:
             # For a risk about a default factory, this calls the factory, and gives None if that is harmless.
             if finding := risk.confirmed():

@@ -59,8 +59,11 @@ def _limit(timeout_s: float, caller: EtcdCaller) -> Iterator[None]:
         yield
     except asyncio.CancelledError:
         # If the task was also cancelled for another reason, that cancellation has to go on.
-        if is_over and task.uncancel() == 0:
+        if is_over and task.cancelling() == 1:
             raise EtcdError(*errors.PAST_DEADLINE) from None
         raise
     finally:
         timer.cancel()
+        # The block may also have caught the cancellation, or replaced it with another error.
+        if is_over:
+            task.uncancel()

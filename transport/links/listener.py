@@ -130,7 +130,8 @@ class Sessions:
         if session is not None and _is_same_session(session.origin, origin):
             session.origin = origin
             return
-        if session is None and len(self.known) >= self._limits.sessions_max:
+        self.known.pop(connection, None)  # An assignment alone would keep the old session's place in the order.
+        if len(self.known) >= self._limits.sessions_max:
             del self.known[next(iter(self.known))]
         self.known[connection] = PeerSession(origin)
 

@@ -135,6 +135,13 @@ def test_the_number_of_sessions_is_bounded() -> None:
     assert b"990" in sessions.known
 
 
+def test_a_new_session_on_an_old_connection_is_forgotten_last() -> None:
+    sessions = Sessions(LinkLimits(sessions_max=2))
+    for number, connection in enumerate((b"1", b"2", b"1", b"3")):
+        sessions.introduce(connection, FrameOrigin("s9", session=number))
+    assert set(sessions.known) == {b"1", b"3"}
+
+
 def test_cuts_are_set_and_healed_by_direction() -> None:
     """Naming a direction False heals it; heal() heals all."""
     cuts = Cuts()

@@ -12,6 +12,9 @@ The id of each event is its revision, so a browser that connects again goes on w
 A browser's EventSource shows no status to its page, and gives up for good at any status but 200.  So it gets a 200
 where other clients get an error.  In place of a 410, it gets the event `compacted`.  In place of a 503 or 504, it gets
 an empty stream that tells it when to connect again.
+
+The event `compacted` has an id too, because the browser would otherwise ask for the same lost changes for ever.  It
+goes on after the gap, so a page has to listen for `compacted`, and then read its keys again.
 """
 
 from __future__ import annotations
@@ -25,6 +28,7 @@ from typing import Any, Final
 
 from aiohttp import web
 
+from actors.gateway.admission.memory import MemoryReservation
 from actors.http.callers import CALLER
 from actors.http.checks import ApiError
 from actors.http.sending import ResponseWriter, reserve
@@ -39,6 +43,8 @@ _HEADERS: Final = {
     "X-Accel-Buffering": "no",
 }
 _RETRY_MS: Final = 1_000
+_QUIET_S: Final = 15.0
+"""A stream without changes gets a bookmark this often, because proxies end connections that are quiet for a minute."""
 _CHANGE_BYTES: Final = 256
 """About what a change takes in an event besides its value."""
 
@@ -68,6 +74,8 @@ class WatchStream:
         self._is_prefix = is_prefix
         self._after = after
         """The client has been sent all changes up to this revision."""
+        self._needed_bytes = 0
+        """The memory that the next events need.  It keeps its value if they have to be read again."""
 
     async def run(self, request: web.Request, ask: Ask) -> web.StreamResponse:
         """Write events until the client disconnects, or its revision is compacted."""
@@ -80,35 +88,37 @@ class WatchStream:
         if request.method == "HEAD":
             return response
         output, room = ResponseWriter(request, request[CALLER], response), request[CALLER].answer
-        # `room` is the stream's reservation in the server's memory budget.  `size` is what the next events need of it,
-        # and keeps its value if they have to be read again.
-        size = 0
         # If this server fails to answer, the stream ends, and the client connects again, perhaps to another server.
         with suppress(ApiError, ConnectionError):
             while isinstance(answer, Changes) and not output.is_closed():
-                # Room is taken twice: for an estimate before the slow encoding, and for the exact size after it.
-                # `take` never waits, and `events` is empty if the first one has failed.
-                size = max(size, sum(_CHANGE_BYTES + len(change.value or b"") for change in answer.changes))
-                events, revision = _events(answer) if room.take(size) else b"", answer.revision
+                events, revision = self._events_if_room(answer, room), answer.revision
+                # The changes are dropped before any wait, and are read again if there was no room for them.  Otherwise
+                # a thousand waiting streams would keep a thousand answers in memory.
                 del answer
-                if not events or not room.take(size := len(events)):
-                    # The changes are dropped during the wait for room, and are read again after it.  Otherwise a
-                    # thousand waiting streams would keep a thousand answers in memory.
-                    del events
-                    await reserve(room, size)
+                if events is None:
+                    await reserve(room, self._needed_bytes)
                     if output.is_closed():
                         return response
-                    answer = await ask(self._query(), 15.0)
-                    continue
-                await output.write(events)
-                self._after, size = revision, 0
-                del events
-                room.release()
-                # The query waits no longer than this, because proxies end connections that are quiet for a minute.
-                answer = await ask(self._query(), 15.0)
+                else:
+                    await output.write(events)
+                    self._after, self._needed_bytes = revision, 0
+                    del events
+                    room.release()
+                answer = await ask(self._query(), _QUIET_S)
             if isinstance(answer, Failed):
                 await response.write(_event("compacted", {"revision": answer.revision, "message": answer.message}))
         return response
+
+    def _events_if_room(self, answer: Changes, room: MemoryReservation) -> bytes | None:
+        """Encode the events and reserve their memory, or return None if that would need a wait."""
+        # An estimate is reserved first, because encoding is slow.  Each `take` replaces what was reserved before.
+        estimate = sum(_CHANGE_BYTES + len(change.value or b"") for change in answer.changes)
+        self._needed_bytes = max(self._needed_bytes, estimate)
+        if not room.take(self._needed_bytes):
+            return None
+        events = _events(answer)
+        self._needed_bytes = len(events)
+        return events if room.take(self._needed_bytes) else None
 
     def _query(self) -> bytes:
         return watch(self._key, self._after, is_prefix=self._is_prefix)

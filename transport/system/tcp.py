@@ -18,7 +18,9 @@ from transport.system.descriptors import socket_of
 
 fcntl: Any = None
 termios: Any = None
-with suppress(ImportError):  # Windows has neither.  Statements, so that tools which freeze a program find them.
+# Windows has neither module.  We use import statements instead of `importlib`, because tools that freeze a program into
+# an executable look for such statements to find the modules that it needs.
+with suppress(ImportError):
     import fcntl
     import termios
 

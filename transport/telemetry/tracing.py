@@ -1,4 +1,9 @@
-"""Whether this process traces requests.  OpenTelemetry is imported only if it does (spans.py)."""
+"""Whether this process traces requests, and which parent spans a request carries.
+
+A request names the spans on whose behalf it is made, so that a server's spans join the traces of its callers.  These
+*parents* are plain strings, so passing them on does not need OpenTelemetry, which only a process that traces imports
+(spans.py).
+"""
 
 from __future__ import annotations
 

@@ -20,6 +20,7 @@ a Unix socket for clients on this host (`local`).
 from __future__ import annotations
 
 import asyncio
+import errno
 import logging
 import os
 import socket as net
@@ -175,6 +176,7 @@ _DRAINED_AFTER_MS = 20
 """The monitor counts as drained after this time without an event."""
 _EVENTS_MAX = 4_096
 """Bounds a drain of the monitor.  ZeroMQ queues 2,000 events, so more means that they keep coming."""
+_OUT_OF_DESCRIPTORS = "the process may be out of file descriptors: raise `ulimit -n`"
 _MONITORED = (
     zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
     | zmq.EVENT_HANDSHAKE_SUCCEEDED
@@ -255,7 +257,7 @@ class Listener:
 
         def number() -> bytes:
             # `own_user` must hear of a connection's acceptance before it numbers that connection.
-            self._make_room_for_events()
+            self._catch_up()
             return own_user.number()
 
         return number
@@ -289,9 +291,18 @@ class Listener:
         return self._inside
 
     def _make_room_for_events(self) -> None:
-        """Drain the monitor: binding emits an event, and would deadlock on a full queue."""
-        while self._monitor.poll(0):
-            self._on_monitor()
+        """Empty the monitor's queue before a bind.  Raises OSError if failing accepts keep it full.
+
+        A bind takes the monitor's lock to report an event, even though we do not subscribe to that event.  ZeroMQ's
+        thread holds the same lock while it waits for room in the queue, so a full queue would be a deadlock.
+        """
+        while not self._catch_up():
+            if self._cannot_accept:
+                raise OSError(errno.EMFILE, f"cannot listen on another port, because {_OUT_OF_DESCRIPTORS}")
+
+    def _catch_up(self) -> bool:
+        """Handle at least the events that are queued now, and return whether the queue has become empty."""
+        return self._read_events(_EVENTS_MAX)
 
     def _endpoint(self) -> str:
         return self._socket.get_string(zmq.LAST_ENDPOINT).rstrip("\0")
@@ -605,15 +616,20 @@ class Listener:
 
     def _on_monitor(self) -> None:
         """Read a batch of events: if every accept fails, they come as fast as they are read."""
-        for _ in range(self._limits.batch_frames):
+        self._read_events(self._limits.batch_frames)
+
+    def _read_events(self, count_max: int) -> bool:
+        """Handle up to `count_max` events, and return whether that was all.  The rest is left for the next turn."""
+        for _ in range(count_max):
             if self._monitor.closed:
-                return
+                return True
             try:
                 news = parse_monitor_message(self._monitor.recv_multipart(_NOBLOCK))
             except zmq.ZMQError:
-                return
+                return True
             self._note(news["event"], news["value"])
         self._loop.call_soon(self._on_monitor)
+        return False
 
     def _note(self, event: int, value: int) -> None:
         """Handle an event of the monitor. For an accepted or ended connection, `value` is its descriptor.
@@ -638,9 +654,7 @@ class Listener:
             self._handshaking.clear()
         elif event == zmq.EVENT_ACCEPT_FAILED:
             self._cannot_accept = True
-            self._drops.count(
-                "connection not accepted", "the process may be out of file descriptors: raise `ulimit -n`"
-            )
+            self._drops.count("connection not accepted", _OUT_OF_DESCRIPTORS)
         elif event == zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL and not self.expects_failures:
             self._is_abandoned = True
             # Other servers do so when they look whether this one listens (dialer.py): normal in a healthy cluster.

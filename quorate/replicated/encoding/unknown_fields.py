@@ -789,7 +789,11 @@ def _fill(addition: _Addition, original: Any, keeps: _FieldFilter) -> None:
         # positions, so the omitted values are written after all.
         values = msgspec.structs.astuple(value)
         missing = _array_length(value) - len(tree)
-        tree.extend((*values[len(values) - missing :], *fields.values()))
+        tree.extend(values[len(values) - missing :])
+        # For the same reason, a rejected field becomes null if a later one is kept.
+        positions = [*part.fields]
+        last_kept = positions.index(max(fields))
+        tree.extend(map(fields.get, positions[: last_kept + 1]))
 
 
 def _has_same_classes(write: RowWrite, raw: bytes) -> bool:

@@ -3,7 +3,7 @@
 import copy  # noqa: F401 - the programs use it
 import json
 from dataclasses import dataclass, field, replace  # noqa: F401
-from typing import Any, Generic, Literal, TypedDict, TypeVar
+from typing import Annotated, Any, Generic, Literal, TypedDict, TypeVar
 
 import attrs
 import msgspec
@@ -257,6 +257,24 @@ def test_a_field_that_a_validator_converts_does_not_undo_a_write(euros) -> None:
 
     shop = Shop(Account, k={"euros": euros, "note": "x"})
     assert shop.run("rows['k'].cents -= 300") == {"k": {"cents": euros * 100 - 300, "note": "x"}}
+
+
+def test_an_item_that_a_validator_converts_leaves_the_later_ones_in_their_positions() -> None:
+    """The array has the cents, the euros of an earlier release, and a note of a later one."""
+
+    class Money(msgspec.Struct, array_like=True):
+        cents: int
+
+    def upgrade(stored: list[Any]) -> Money:
+        has_euros = len(stored) > 1 and isinstance(stored[1], int)
+        return Money(stored[1] * 100 if has_euros else stored[0])
+
+    class Account(pydantic.BaseModel, arbitrary_types_allowed=True):
+        money: Annotated[Money, pydantic.PlainValidator(upgrade), pydantic.PlainSerializer(lambda one: [one.cents])]
+
+    shop = Shop(Account, k={"money": [0, 10, "note"]}, short={"money": [0, 10]})
+    stored = shop.run("for row in rows.values(): row.money.cents -= 300")
+    assert stored == {"k": {"money": [700, None, "note"]}, "short": {"money": [700]}}
 
 
 def test_a_list_that_a_validator_sorts_keeps_the_fields_of_its_items() -> None:

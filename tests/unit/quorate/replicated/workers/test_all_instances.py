@@ -22,7 +22,9 @@ from quorate import (
     query,
     query_instances,
 )
+from quorate.errors import Compacted
 from quorate.memory import AsyncMemoryClient, memory_of
+from quorate.replicated.workers import ready_queues
 from quorate.replicated.workers.claims import Claims
 from quorate.replicated.workers.handlers import JobHandler
 from quorate.testing import MemoryClient
@@ -258,6 +260,25 @@ def test_long_jobs_of_several_instances_keep_their_claims(quorate_servers, desk_
         with consume(desk_class.timers, handle, client=client, concurrency=3, ttl_s=2, attempts=1):
             expected = dict.fromkeys("abc", ({1: 1}, 0, []))
             wait_until("all are done", lambda: query_instances(desk_class, client, desk_class.state) == expected)
+
+
+@pytest.mark.parametrize("was_restored", [False, True])
+async def test_a_queue_that_was_passed_over_keeps_its_revision_unless_the_store_was_restored(monkeypatch, was_restored):
+    """After a restore with lower revisions, the old one would keep the empty queue in the line."""
+    store = Mock(list=AsyncMock(return_value=Mock(revision=1)))
+    monkeypatch.setattr(ready_queues, "plain_store", lambda _: store)
+    monkeypatch.setattr(ready_queues, "_SEARCH_AGAIN_S", 0)
+    queues, queue = ready_queues.AllQueues(Mock(), "desk/", "timers"), "desk/a/timers/"
+    monkeypatch.setattr(queues, "_search", AsyncMock())
+    monkeypatch.setattr(queues, "_watch", AsyncMock(side_effect=[Compacted("restored"), EOFError()]))
+    queues._add(queue, 1_000)
+    queues.pass_over(queue)
+    if was_restored:
+        with pytest.raises(EOFError):  # This ends the second watch.
+            await queues.follow(Mock())
+    await queues.until_item(Mock())
+    queues.note_queue_state(queue, 5, is_drained=True)
+    assert queues.is_empty == was_restored
 
 
 def test_misuse_says_what_to_do(desk_class):

@@ -8,7 +8,8 @@ if the bytes differ later. Nothing is unpickled, copied or undone, because a cop
 A call follows one of two rules (quorate/replicated/methods.py):
 
 - A blocking call runs once (first_run.py), and `SharedObjects` lets it run again after a conflict only if the objects
-  are unchanged.
+  are unchanged. If the command has just had such a conflict, its next calls go straight to a batch, which may repeat
+  them on the same condition.
 - Any other call, such as one through `.aio` or `change_rows`, cannot wait for its rows, so even a fetch repeats its
   run. `run_checked` therefore refuses it as soon as a run changes the objects.
 
@@ -219,7 +220,7 @@ class _Snapshot:
     - A function is searched for the objects that its variables hold, and those are queued.
     - A class has its methods queued, but only those whose names some searched function reads as attributes.
 
-    Raises TypeError if an object cannot be pickled, or if a function assigns to an outer variable.
+    Raises TypeError if an object cannot be pickled, or if a function assigns to an outer variable or deletes one.
     """
 
     def __init__(self, label: str, function: object, shared: Iterable[Shared], budget: _Budget | None = None) -> None:
@@ -286,7 +287,7 @@ class _Snapshot:
             return
         names = _names_in(code)
         if names.assigned:
-            raise _refusal(self._label, f"it cannot assign to the variable {min(names.assigned)!r}")
+            raise _refusal(self._label, f"it cannot assign to the variable {min(names.assigned)!r} or delete it")
         self._attributes |= names.attributes
         for name, value in _variables_of(function, names).items():
             kind: Any = type(value)
@@ -320,9 +321,10 @@ class _Pickler(pickle.Pickler):
     budget: _Budget | None
 
     def reducer_override(self, value: Any) -> Any:
-        """Pickle calls this for each object.
+        """Return a stand-in for an object, or NotImplemented to have it pickled as usual.
 
-        It returns a stand-in, or NotImplemented to have the object pickled as usual.
+        Pickle does not call this for built-in scalars and containers, such as an int or a list. So those do not count
+        towards the budget's objects, and only its bytes limit them.
         """
         if self.budget:
             self.budget.objects -= 1
@@ -345,7 +347,7 @@ class _Pickler(pickle.Pickler):
 
 
 class _CodeNames(NamedTuple):
-    """The globals that a function reads, the outer variables that it assigns, and the attributes that it reads."""
+    """The globals and attributes that a function reads, and the outer variables that it assigns or deletes."""
 
     read: list[str]
     assigned: set[str]
@@ -370,10 +372,12 @@ def _names_in(code: CodeType) -> _CodeNames:
         for before, step in pairwise(steps):
             if step.opname == "LOAD_GLOBAL":
                 read.add(step.argval)
-            elif step.opname in ("LOAD_ATTR", "LOAD_METHOD"):
+            elif step.opname == "LOAD_ATTR":
                 attributes.add(step.argval)
                 dotted.add((before.argval, step.argval))
-            elif step.opname == "STORE_GLOBAL" or (step.opname == "STORE_DEREF" and step.argval in callers_variables):
+            elif step.opname in ("STORE_GLOBAL", "DELETE_GLOBAL") or (
+                step.opname in ("STORE_DEREF", "DELETE_DEREF") and step.argval in callers_variables
+            ):
                 assigned.add(step.argval)
     return _CodeNames(sorted(read), assigned, attributes, dotted)
 

@@ -2,8 +2,9 @@
 
 When a handler raises, its consumer asks `RetryPolicy` for the job's *ending*, which tells the store what becomes of the
 item. Normally the failure uses up an attempt. The ending is then "retry", with a pause, or after the last attempt
-"set_aside", which dead-letters the item. A full store, an outage, a stop and the exception `Retry` cost nothing, and
-their ending is "give_back".
+"set_aside", which dead-letters the item. An outage, a stop and the exception `Retry` cost nothing, and their ending is
+"give_back". A full store costs nothing either, but gets no ending here. The consumer *parks* that job, which keeps its
+claim for a while, and gives it back only afterwards.
 
 One kind of stop does cost an attempt. A web server *recycles* a worker after a number of requests, and a job that
 outlasts every worker would otherwise begin again without end. shutdown.py fails such a job with the text RECYCLED.
@@ -36,7 +37,7 @@ from transport.frozen_texts import PYTHON_EXITS
 UNLIMITED: Final = sys.maxsize
 """The `attempts` of a consumer whose handler decides for itself when to give up."""
 PAUSE_MAX_S: Final = 3_600.0
-"""Pauses between retries grow up to this, or `retry_s` if that is more."""
+"""Pauses between retries double up to this, or `retry_s` if that is more. Jitter then adds up to 50 %."""
 RECYCLED: Final = "its worker reached the web server's limit of requests: raise stop_s, or consume in a separate worker"
 
 

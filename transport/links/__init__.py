@@ -4,6 +4,7 @@
 - link.py: one outgoing socket and its flow control
 - dialer.py: all outgoing links, and why a peer is unreachable
 - acceptor.py, port.py, listener.py: receiving, with one key or two
+- monitor.py: ZeroMQ's events about a listener's connections
 - own_user.py: who may connect if there is no key
 - wrong_keys.py: which failed handshakes are worth a warning
 - local_listener.py: the local socket, for clients on this host

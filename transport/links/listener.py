@@ -2,8 +2,8 @@
 
 Everything that comes in is hostile until proven otherwise. What cannot be a frame of a server or a client is counted
 and dropped, and nothing that a peer sends can raise an exception past `Listener`. What ZeroMQ itself turns away (a
-handshake that fails, a frame announced larger than the limit) is counted from the socket's monitor. The memory in
-ZeroMQ's queues is bounded in unread.py and backpressure.py.
+handshake that fails, a frame announced larger than the limit) is counted in monitor.py. The memory in ZeroMQ's queues
+is bounded in unread.py and backpressure.py.
 
 Which address a listener accepts on, and whether it is the only one, is decided in acceptor.py.
 
@@ -13,14 +13,12 @@ server's frames are acknowledged, because the sender limits what is unacknowledg
 
 A frame's *user* is what the ZAP handler of sockets.py has said about its connection: whether it has the key of a
 server, a client or a limited client. If a server without keys admits only its own Unix user, the user is a number
-(own_user.py). The *monitor* is a socket on which ZeroMQ reports accepted and ended connections. Each listener also owns
-a Unix socket for clients on this host (`local`).
+(own_user.py). Each listener also owns a Unix socket for clients on this host (`local`).
 """
 
 from __future__ import annotations
 
 import asyncio
-import errno
 import logging
 import os
 import socket as net
@@ -31,7 +29,6 @@ from contextlib import suppress
 import zmq
 from msgspec import Struct
 from zmq import zmq_poll
-from zmq.utils.monitor import parse_monitor_message
 
 from transport.address import Address, parse_address
 from transport.keys import ClusterKey
@@ -40,11 +37,11 @@ from transport.links.backpressure import Backpressure, prepare_close
 from transport.links.context import Cuts, Drops
 from transport.links.link import ACK_KIND, WHO_KIND
 from transport.links.local_listener import LocalListener
+from transport.links.monitor import ListenerMonitor
 from transport.links.own_user import OwnUser
 from transport.links.port import bound_address
 from transport.links.sockets import CLIENT_USER, LIMITED_USER, SERVER_USER, make_router
 from transport.links.unread import Connection, UnreadAnswers, UnreadRequests, peer_of, port_of
-from transport.links.wrong_keys import AcceptedPeer, WrongKeys
 from transport.liveness import STALL_CHECK_S
 from transport.protocol import GATEWAY, LIMITED_REQUEST, REQUEST, Code, Response
 from transport.telemetry.logs import logger
@@ -172,23 +169,13 @@ _BATCH_BYTES = 4 << 20
 _REQUEST_CHECK_S = 0.1
 _PAUSE_FACTOR = 10
 """Measuring thousands of connections takes milliseconds, so the pause after it is this many times as long."""
-_DRAINED_AFTER_MS = 20
-"""The monitor counts as drained after this time without an event."""
-_EVENTS_MAX = 4_096
-"""Bounds a drain of the monitor.  ZeroMQ queues 2,000 events, so more means that they keep coming."""
-_OUT_OF_DESCRIPTORS = "the process may be out of file descriptors: raise `ulimit -n`"
-_MONITORED = (
-    zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
-    | zmq.EVENT_HANDSHAKE_SUCCEEDED
-    | zmq.EVENT_ACCEPT_FAILED
-    | zmq.EVENT_ACCEPTED
-    | zmq.EVENT_DISCONNECTED
-)
-"""EVENT_HANDSHAKE_FAILED_PROTOCOL would let a damaged packet abort the process (sockets.py)."""
 
 
 class Listener:
-    """Receives frames of servers and clients, answers clients, acknowledges servers."""
+    """Receives frames of servers and clients, answers clients, acknowledges servers.
+
+    Call `open` before `bind`, `bind_inside` or `close`, because they need the monitor that it creates.
+    """
 
     def __init__(
         self,
@@ -218,7 +205,6 @@ class Listener:
         # These two say that a call of `_drain` or of `_check_readers` is scheduled.
         self._drain_due = False
         self._check_due = False
-        self._cannot_accept = False  # ZeroMQ's latest accept has failed
         self._outside = ""
         # `_outside` is the endpoint of the server's port while this listener accepts there. During a rotation, it
         # accepts on the loopback address `_inside` instead, to which acceptor.py relays the connections.
@@ -229,10 +215,6 @@ class Listener:
         self._socket_recv = self._socket.recv
         self._readable = [(self._socket, int(zmq.POLLIN))]
         """For `zmq_poll`: `socket.get(zmq.EVENTS)` takes longer, since pyzmq looks its option up in an enum."""
-        self._handshaking: dict[int, AcceptedPeer] = {}
-        """The connections that have certainly not finished their handshake, by descriptor."""
-        self._is_abandoned = False
-        """Whether the next connection to end was abandoned by its caller during the handshake."""
         self.unread = UnreadAnswers(limits)
         # These two bound the requests in ZeroMQ's queues. The first drops clients, and the second slows them down.
         self._requests = UnreadRequests(limits)
@@ -257,7 +239,7 @@ class Listener:
 
         def number() -> bytes:
             # `own_user` must hear of a connection's acceptance before it numbers that connection.
-            self._catch_up()
+            self._monitor.catch_up()
             return own_user.number()
 
         return number
@@ -265,7 +247,7 @@ class Listener:
     def bind(self, listening: net.socket) -> None:
         """Accept on a copy of a listening socket."""
         if not self._outside:
-            self._make_room_for_events()
+            self._monitor.make_room()
             self._socket.setsockopt(zmq.USE_FD, os.dup(listening.fileno()))
             self._socket.bind(bound_address(listening).endpoint)
             self._socket.setsockopt(zmq.USE_FD, -1)
@@ -284,25 +266,11 @@ class Listener:
     def bind_inside(self) -> Address:
         """Accept on a loopback port, and return it."""
         if self._inside is None:
-            self._make_room_for_events()
+            self._monitor.make_room()
             self._socket.bind("tcp://127.0.0.1:*")
             self._inside = parse_address(self._endpoint().removeprefix("tcp://"))
             self._backpressure.add(self._inside)
         return self._inside
-
-    def _make_room_for_events(self) -> None:
-        """Empty the monitor's queue before a bind.  Raises OSError if failing accepts keep it full.
-
-        A bind takes the monitor's lock to report an event, even though we do not subscribe to that event.  ZeroMQ's
-        thread holds the same lock while it waits for room in the queue, so a full queue would be a deadlock.
-        """
-        while not self._catch_up():
-            if self._cannot_accept:
-                raise OSError(errno.EMFILE, f"cannot listen on another port, because {_OUT_OF_DESCRIPTORS}")
-
-    def _catch_up(self) -> bool:
-        """Handle at least the events that are queued now, and return whether the queue has become empty."""
-        return self._read_events(_EVENTS_MAX)
 
     def _endpoint(self) -> str:
         return self._socket.get_string(zmq.LAST_ENDPOINT).rstrip("\0")
@@ -312,15 +280,21 @@ class Listener:
         self._loop = loop
         self._stamp = stamp
         self._heard = heard
-        self._wrong_keys = WrongKeys(self._drops, loop, is_secured=self._secured)
         self.local = LocalListener(
             loop, self._limits, drops=self._drops, cluster_id=stamp.cluster_id, on_frames=self._on_frames
         )
-        self._monitor = self._socket.get_monitor_socket(int(_MONITORED))
-        loop.add_reader(self._monitor.fileno(), self._on_monitor)
+        self._monitor = ListenerMonitor(
+            self._socket,
+            loop,
+            self._limits,
+            drops=self._drops,
+            is_secured=self._secured,
+            on_accepted=self._on_accepted,
+            on_ended=self._requests.ended,
+            expects_failures=lambda: self.expects_failures,
+        )
         loop.add_reader(self._socket.fileno(), self._drain)
         # ZeroMQ's descriptors signal only changes, and setting the sockets up may have consumed a signal. So look once.
-        loop.call_soon(self._on_monitor)
         self._drain_soon()
         self._check_requests()
         self._backpressure.open(loop)
@@ -334,33 +308,21 @@ class Listener:
         if self._request_check is not None:
             self._request_check.cancel()
         self._loop.remove_reader(self._socket.fileno())
-        self._loop.remove_reader(self._monitor.fileno())
-        self._end_monitor()
+        self._monitor.close(self._stop_accepting)
         if linger_ms:
             prepare_close(self.unread, linger_ms / 1_000)
         self._socket.close(linger_ms)
 
-    def _end_monitor(self) -> None:
-        """End the monitor without a deadlock: ZeroMQ's thread holds a lock while it waits for room for an event."""
-        if not self._has_calmed_down() or self._cannot_accept:
-            # While each accept fails, events can fill the queue at any moment. Only to stop accepting ends that.
-            self.unbind()
-            if self._inside is not None:
-                self._socket.unbind(f"tcp://127.0.0.1:{self._inside.port}")
-            while self._monitor.poll(_DRAINED_AFTER_MS) and not self._has_calmed_down():
-                pass
-        self._socket.disable_monitor()
-        self._monitor.close(0)
+    def _stop_accepting(self) -> None:
+        self.unbind()
+        if self._inside is not None:
+            self._socket.unbind(f"tcp://127.0.0.1:{self._inside.port}")
 
-    def _has_calmed_down(self) -> bool:
-        """Discard the monitor's events, and return whether they have come to an end."""
-        try:
-            for _ in range(_EVENTS_MAX):
-                news = parse_monitor_message(self._monitor.recv_multipart(_NOBLOCK))
-                self._cannot_accept |= news["event"] == zmq.EVENT_ACCEPT_FAILED
-        except zmq.Again:
-            return True
-        return False
+    def _on_accepted(self, fd: int) -> Connection:
+        """Note whose a new connection is, and return it."""
+        if self._own_user is not None:
+            self._own_user.accepted(fd)
+        return self._connection(fd)
 
     def reply(self, routing_id: bytes, outgoing: OutgoingMessage) -> bool:
         """Answer a client. False when it is gone or does not read its answers; never waits."""
@@ -464,7 +426,8 @@ class Listener:
     def _read_batch(self) -> bool:
         """Read a batch; True when there is nothing more."""
         recv, readers = self._socket_recv, self.unread.readers
-        room, curve_bytes, is_for_all = _BATCH_BYTES, self._curve_bytes, self._own_user is None
+        room, curve_bytes = _BATCH_BYTES, self._curve_bytes
+        admits_any_unix_user = self._own_user is None
         try:
             for _ in range(self._limits.batch_frames):
                 routing_id = recv(_NOBLOCK)
@@ -479,7 +442,7 @@ class Listener:
                 connection.taken += sent + (_LONG_HEAD_BYTES if sent > _SHORT_BYTES_MAX else _SHORT_HEAD_BYTES)
                 if part.more:
                     self._skip_parts(connection)
-                elif not connection.is_dropped and (is_for_all or self._is_own(routing_id, connection, part)):
+                elif not connection.is_dropped and (admits_any_unix_user or self._is_own(routing_id, connection, part)):
                     # The user is not cached by routing id, because a client could choose the id of an earlier caller.
                     user = str(part.get("User-Id")) if self._secured else None
                     if size > LIMITED_BYTES_MAX and user == LIMITED_USER:
@@ -613,52 +576,3 @@ class Listener:
         self._drops.quietly("not introduced")
         if user is None or user == SERVER_USER:
             self._send(routing_id, pack(Header(PROTOCOL_VERSION, "", WHO_KIND, "", 0, 0, None), b""))
-
-    def _on_monitor(self) -> None:
-        """Read a batch of events: if every accept fails, they come as fast as they are read."""
-        self._read_events(self._limits.batch_frames)
-
-    def _read_events(self, count_max: int) -> bool:
-        """Handle up to `count_max` events, and return whether that was all.  The rest is left for the next turn."""
-        for _ in range(count_max):
-            if self._monitor.closed:
-                return True
-            try:
-                news = parse_monitor_message(self._monitor.recv_multipart(_NOBLOCK))
-            except zmq.ZMQError:
-                return True
-            self._note(news["event"], news["value"])
-        self._loop.call_soon(self._on_monitor)
-        return False
-
-    def _note(self, event: int, value: int) -> None:
-        """Handle an event of the monitor. For an accepted or ended connection, `value` is its descriptor.
-
-        A connection that ends during its handshake was either abandoned by the caller, which ZeroMQ reports just before
-        the end, or turned away by ZeroMQ. Only the second case may mean a wrong key.
-        """
-        if event == zmq.EVENT_ACCEPTED:
-            self._cannot_accept = False
-            if self._own_user is not None:
-                self._own_user.accepted(value)
-            self._handshaking[value] = self._wrong_keys.accepted(self._connection(value))
-        elif event == zmq.EVENT_DISCONNECTED:
-            self._requests.ended(value)
-            caller = self._handshaking.pop(value, None)
-            if caller is not None and not self._is_abandoned and not self.expects_failures:
-                self._wrong_keys.failed(caller)
-            self._is_abandoned = False
-        elif event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
-            # The event does not say which connection it is about. Blaming none of them is safe, because a caller with
-            # the wrong key tries again.
-            self._handshaking.clear()
-        elif event == zmq.EVENT_ACCEPT_FAILED:
-            self._cannot_accept = True
-            self._drops.count("connection not accepted", _OUT_OF_DESCRIPTORS)
-        elif event == zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL and not self.expects_failures:
-            self._is_abandoned = True
-            # Other servers do so when they look whether this one listens (dialer.py): normal in a healthy cluster.
-            detail = (
-                "a connection ended early, which is normal for a probe by another server, a port scan or a health check"
-            )
-            self._drops.count("handshake not finished", detail, level=logging.DEBUG)

@@ -243,7 +243,7 @@ async def test_frequent_http_checks_are_not_logged_but_one_wrong_handshake_is(ca
         (listener,) = server.links._acceptor._listeners.values()
         with socket.create_connection(("127.0.0.1", port_of(server.address))) as caller:
             caller.sendall(GREETING[:10])
-            await until(lambda: listener._handshaking, "the connection is accepted")
+            await until(lambda: listener._monitor._handshaking, "the connection is accepted")
             caller.sendall(GREETING[10:].replace(b"NULL\0", b"CURVE"))
             await until(lambda: "from 127.0.0.1 with a key although" in caplog.text, "the caller is named")
 
@@ -255,7 +255,7 @@ async def test_a_wrong_handshake_is_logged_if_the_kernel_counts_no_bytes(caplog,
     async with Server() as server:
         (listener,) = server.links._acceptor._listeners.values()
         with socket.create_connection(("127.0.0.1", port_of(server.address))) as caller:
-            await until(lambda: listener._handshaking, "the connection is accepted")
+            await until(lambda: listener._monitor._handshaking, "the connection is accepted")
             caller.sendall(GREETING.replace(b"NULL\0", b"CURVE"))
             await until(lambda: "from 127.0.0.1 with a key although" in caplog.text, "the caller is named")
 

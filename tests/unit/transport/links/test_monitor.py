@@ -21,7 +21,7 @@ def failing_accepts(listener: Listener) -> Iterator[Mock]:
     """Yields the function that reads an event.  It fails the test in the end, so that an endless loop does not hang."""
     event = [struct.pack("=hi", zmq.EVENT_ACCEPT_FAILED, 0), b""]
     read = Mock(side_effect=[*[event] * (5 * QUEUED_EVENTS), AssertionError("the reading does not end")])
-    with patch.object(listener, "_monitor", Mock(closed=False, recv_multipart=read)):
+    with patch.object(listener._monitor, "_events", Mock(closed=False, recv_multipart=read)):
         yield read
 
 

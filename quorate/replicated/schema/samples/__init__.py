@@ -5,6 +5,8 @@ extreme rows into the shape file, each with its *meaning*: the values that the c
 must read the same meaning from those rows. review.py has an example, so begin there.
 
 - review.py: reads the samples of earlier versions with the new class, and says what differs
+- index_faults.py: tries an index on the samples
+- spelling.py: spells their values in a finding
 - history.py: the samples of all versions, and their form in the file
 - writer.py: finds rows that a class takes, and has it write them
 - candidates.py: the values that are tried for each type

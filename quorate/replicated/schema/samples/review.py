@@ -38,6 +38,7 @@ from quorate.replicated.encoding.values import ValueCodec, to_json
 from quorate.replicated.schema.diff import Harm, SchemaFinding
 from quorate.replicated.schema.samples.candidates import Candidates
 from quorate.replicated.schema.samples.history import Sample, SampleHistory, Version, pack, unpack
+from quorate.replicated.schema.samples.index_faults import index_faults, indexed_places
 from quorate.replicated.schema.samples.meanings import (
     VARIES,
     is_literal,
@@ -49,6 +50,7 @@ from quorate.replicated.schema.samples.meanings import (
     without_name,
 )
 from quorate.replicated.schema.samples.redaction import Redactor, has_digests, revealed
+from quorate.replicated.schema.samples.spelling import shown
 from quorate.replicated.schema.samples.trees import (
     ABSENT,
     TreePlace,
@@ -69,8 +71,6 @@ _KEEP_READING: Final = "read old values as before, or add a field with a new nam
 _KEEP_DEFAULT: Final = (
     "first store the old default with change_rows; if the default is computed at each start, accept {}:varies"
 )
-_REINDEX: Final = "save all rows again with change_rows before you rely on the index"
-_MAKE_DISTINCT: Final = "first give the rows distinct values, or None, with change_rows"
 
 
 class _Location(NamedTuple):
@@ -155,7 +155,7 @@ class SampleReview:
         past, is_past_known = history or SampleHistory(), history is not None
         self._varies = {*past.varies, *(path for path in varies if path.split(".")[0] == self._sampled.field)}
 
-        new_samples, gaps = self._write_samples(past, is_past_known=is_past_known)
+        new_samples, unsampled_paths = self._write_samples(past, is_past_known=is_past_known)
         old_versions = self._reread_versions(past)
         findings = self._noted_findings()
 
@@ -164,7 +164,7 @@ class SampleReview:
         findings += self._index_findings(stored, history, findings)
 
         versions = [[reading.now for reading in version] for version in old_versions] + [new_samples]
-        return findings, self._next_history(versions, gaps)
+        return findings, self._next_history(versions, unsampled_paths)
 
     # --- the stages ---------------------------------------------------------------------------------------------------
 
@@ -178,14 +178,15 @@ class SampleReview:
         rows = writer.rows(usual, edits, [version.row for version in past.versions])
         # At a withheld place, the class takes nothing but its computed default, so the sample leaves the place empty.
         # Real rows do have a value there, so a change of that default does not harm them.
-        self._varies |= {sampled.locate(self._new, place).path for place in writer.withheld}
+        self._varies |= {self._new_path(place) for place in writer.withheld}
         distinct = {text_of(row): row for row in rows}.values()
         self._new_rows = [row for row in distinct if not refusal(self._codec, row)]
         samples = [Sample(row, self._read(row)) for row in self._new_rows]
         if not is_past_known:
             # The first sample always stays, because it is the whole row of which the others are saved as patches.
             samples[1:] = filter(self._is_repeatable, samples[1:])
-        return samples, sorted({sampled.locate(self._new, place).path for place in writer.gaps})
+        unsampled_paths = sorted({self._new_path(place) for place in writer.gaps})
+        return samples, unsampled_paths
 
     def _reread_versions(self, past: SampleHistory) -> list[list[_Reading]]:
         """Read the samples of each earlier version with the new class, and note what is refused or reads otherwise."""
@@ -213,7 +214,7 @@ class SampleReview:
         accepted = history.accepted if history else []
         findings: list[SchemaFinding] = []
         for index in self._indexes():
-            places = _indexed_places(index)
+            places = indexed_places(index)
             has_new_field = not all(self._sampled.locate(self._old, place).types for place in places)
             # If the past is unknown, there is no list of accepted faults, and an unchanged class must not fail. So we
             # then try only an index on a new field, because that index is surely new.
@@ -222,19 +223,22 @@ class SampleReview:
                 findings += [finding for fault, finding in faults if fault not in accepted or finding.path in changed]
         return findings
 
-    def _next_history(self, versions: list[Version], gaps: list[str]) -> SampleHistory:
+    def _next_history(self, versions: list[Version], unsampled_paths: list[str]) -> SampleHistory:
         """The history for the file. The faults that the indexes have on its samples count as accepted from then on."""
         # `pack` merges versions and leaves out repeated variants. So we unpack its result, to try the indexes on the
         # samples that the next run will find in the file.
         samples = [sample for version in pack(versions) for sample in unpack(version)]
         accepted = [fault for index in self._indexes() for fault in self._index_faults(index, samples)]
         saved = pack([*map(self._redacted, version)] for version in versions)
-        return SampleHistory(saved, gaps, sorted(self._varies), accepted)
+        return SampleHistory(saved, unsampled_paths, sorted(self._varies), accepted)
 
     # --- their parts --------------------------------------------------------------------------------------------------
 
     def _indexes(self) -> list[IndexLayout]:
         return sorted(self._sampled.indexes, key=lambda index: index.names)
+
+    def _index_faults(self, index: IndexLayout, samples: list[Sample]) -> dict[str, SchemaFinding]:
+        return index_faults(index, self._codec, samples, self._new_path)
 
     def _redacted(self, sample: Sample) -> Sample:
         """Return a sample as the file may show it.
@@ -247,6 +251,10 @@ class SampleReview:
     def _path(self, place: TreePlace) -> str:
         """Return the path of a place in an old sample."""
         return self._sampled.locate(self._old, place).path
+
+    def _new_path(self, place: TreePlace) -> str:
+        """Return the path of a place according to the new class."""
+        return self._sampled.locate(self._new, place).path
 
     def _is_repeatable(self, sample: Sample) -> bool:
         """Whether a row that stands in for an unknown past will have the same meaning at the next run.
@@ -297,6 +305,14 @@ class SampleReview:
 
         earlier: the row's meaning in the file. A value that is still the same as there is a constant, even if it looks
         like a random UUID or the present time.
+
+        Suppose that the row lacks a field with one of these defaults:
+
+            default                    meaning   why
+            "free"                     "free"    It is a constant.
+            default_factory=uuid4      VARIES    Two readings differ.
+            uuid4(), made at import    VARIES    It looks generated, and is not the value in `earlier`.
+            os.getpid()                VARIES    The user has accepted `PATH:varies`. Until then, it is a constant.
         """
         value, again = (self._codec.decode(to_json(row), "") for _ in range(2))
         meaning = self._meaning_of(value)
@@ -306,7 +322,7 @@ class SampleReview:
         # class has filled in or changed. It varies if its path is in `_varies`, or if it is new and looks generated.
         for outer, computed in diff(row, meaning, splits_arrays=True).items():
             for place, leaf in leaves(computed, outer):
-                is_declared = self._varies and self._sampled.locate(self._new, place).path in self._varies
+                is_declared = self._varies and self._new_path(place) in self._varies
                 if is_declared or (leaf != get(earlier, place) and looks_generated(leaf, value)):
                     varying.append(place)
         return patched(meaning, dict.fromkeys(varying, VARIES))
@@ -328,7 +344,9 @@ class SampleReview:
             # The replaced values are not those of the old row, so the comparison must skip them.
             old_meaning = patched(old_meaning, dict.fromkeys(refused, VARIES))
         if has_digests(old_meaning):
-            # A digest that matches the present value is replaced by that value, and so shows no difference.
+            # Take the default `os.environ["TOKEN"]`, of which the file has only a digest. If the token is the same as
+            # then, `revealed` puts it in the digest's place, and we find no difference. If it has changed, the digest
+            # stays, and the finding shows it beside the digest of the new token.
             old_meaning = revealed(old_meaning, self._meaning_of(self._codec.decode(to_json(row), "")))
         new_meaning = self._read(row, old_meaning)
         for place, old, new in self._differences(old_meaning, new_meaning, place=()):
@@ -351,7 +369,7 @@ class SampleReview:
             if not self._is_reported(path):
                 reason = self._reasons.setdefault(path, " ".join(message.split())[:120])
                 advice = f"the class says {reason!r}, so first repair such rows with change_rows"
-                self._examples[path, Harm.UNREADABLE, advice].append(f"{_shown(get(row, place))} is refused")
+                self._examples[path, Harm.UNREADABLE, advice].append(f"{shown(get(row, place))} is refused")
 
     def _lacks(self, row: Any, place: TreePlace) -> bool:
         """Whether the row lacks the field that a place is in, so that the value there comes from a default.
@@ -367,7 +385,7 @@ class SampleReview:
 
     def _note_change(self, path: str, old: Any, new: Any, *, is_default: bool) -> None:
         """Note a changed value with the advice that fits it. is_default: whether the row lacks the field."""
-        change = f"{_shown(old)} now reads as {_shown(new)}"
+        change = f"{shown(old)} now reads as {shown(new)}"
         # A stored member that reads as another one is always noted. The comparison of the shapes cannot have reported
         # that, because a shape has no names of members. If both have the same stored value (`sort_key`), the enum's
         # names have moved. Otherwise the class converts the value.
@@ -456,67 +474,7 @@ class SampleReview:
                     yield place, key, other
                 yield from self._differences(before[key], after[other], (*place, key))
 
-    def _index_faults(self, index: IndexLayout, samples: list[Sample]) -> dict[str, SchemaFinding]:
-        """Return how an index fails on these samples. Each finding is under the name by which the file accepts it.
-
-        An index files a row under *entries*, which are texts that spell the indexed values. The servers make them from
-        the stored JSON (`definition.entries`), but a lookup goes by the values that the class reads
-        (`entries_as_read`). The index *misses* a row if the two differ, or if the read values cannot be indexed (None).
-        A unique index has *duplicates* if two rows get the same entries.
-        """
-        places = _indexed_places(index)
-        name = f"the index on {', '.join(step for (step,) in places)}"
-        faults, first_with_entries = dict[str, SchemaFinding](), dict[object, Any]()
-        for row, meaning in samples:
-            raw = to_json(row)
-            stored = [get(row, place) for place in places]
-            read_values = [get(meaning, place) for place in places]
-            # A finding names the attribute that the row lacks, or else the first one.
-            blamed = stored.index(ABSENT) if ABSENT in stored else 0
-            path = self._sampled.locate(self._new, places[blamed]).path
-            entries = index.entries_as_read(self._codec, raw)
-            if entries is None or entries != index.definition.entries(raw):
-                change = f"{name} misses a row with {_shown(*stored)}"
-                faults.setdefault(f"{name} misses rows", SchemaFinding(path, Harm.INDEX, change, _REINDEX))
-            if not entries or not self._can_collide(index, raw, entries, read_values):
-                continue
-            # Many samples share a value, since each edit changes only one place, and that says nothing about real rows.
-            # So we report only different values with the same entries, such as "Ann" and "ann" if case is ignored, and
-            # a default, which all rows without the field share. For an index on a list, we compare only lists of one
-            # length, because [a, b] and [a, b, a] have the same entries too, which is no fault of the index.
-            other = first_with_entries.setdefault((*entries, index.definition.list_length(row)), read_values)
-            if other != read_values:
-                change = f"{name} is unique, and {_shown(*other)} collides with {_shown(*read_values)}"
-            elif all(value == ABSENT for value in stored):
-                change = f"{name} is unique, and all rows that lack the field collide"
-            else:
-                continue
-            faults.setdefault(f"{name} has duplicates", SchemaFinding(path, Harm.INDEX, change, _MAKE_DISTINCT))
-        return faults
-
-    def _can_collide(self, index: IndexLayout, raw: bytes, entries: object, read_values: list[Any]) -> bool:
-        """Whether we should look for duplicates of the row `raw`, given the entries and values of one reading of it."""
-        if not index.is_unique:
-            return False
-        if entries != index.entries_as_read(self._codec, raw):
-            return False  # A second reading gives another value, so the row collides with no other.
-        if VARIES in read_values:
-            return False  # We cannot tell which values real rows have.
-        # Any number of rows may have None, for which `counts_as_unique` is False.
-        return index.counts_as_unique(index.values_of(self._codec.decode(raw, "")))
-
-
-def _indexed_places(index: IndexLayout) -> list[TreePlace]:
-    """The places of the indexed fields. Each has one step, because only a row's outermost record can be indexed."""
-    return [(str(part.name),) for part in index.definition.parts]
-
 
 def _features(row: Any) -> set[object]:
     """The places of a row, alone and with their values.  Similar rows share many."""
     return {trait for place, leaf in leaves(row) for trait in (place, (place, repr(leaf)))}
-
-
-def _shown(*values: Any) -> str:
-    """Spell values for a finding. Markers and members such as <ADMIN: 2> get no quotes, and long texts are cut."""
-    texts = [value if value in (ABSENT, VARIES) or member_names(value) else text_of(value) for value in values]
-    return " and ".join(text if len(text) <= 60 else f"{text[:20]}... ({len(text)} characters)" for text in texts)

@@ -51,22 +51,18 @@ from quorate.replicated.encoding.json_trees import (
     members,
     omitted,
     parse,
-    parts_of,
     read_as,
     stored_items,
     unwrapped,
     wire_names,
 )
+from quorate.replicated.encoding.json_trees import parts_of as objects_in
 from quorate.replicated.encoding.values import SCALARS, MissingFields, ValueCodec, to_json
 
 
 @dataclass(slots=True, eq=False)
 class DecodedPart:
-    """A record or a collection as it was read. In this file, a *part* is always one of these.
-
-    Do not confuse it with the result of `parts_of(value)`, which lists the program's own objects: the value itself, and
-    all records and collections in it.
-    """
+    """A record or a collection as it was read. We call this a *part*, and the program's own `value` an *object*."""
 
     value: Any
     known: Any
@@ -174,17 +170,17 @@ class UnknownFields(msgspec.Struct, eq=False):
         if not (self.found or self.lists_all):
             self.has_skipped = True
             return None, None
-        objects = parts_of(value)
+        objects = objects_in(value)
         self._read.append(objects)
         if part is not None:
             self._register(part)
         return objects, part
 
     def replaced(self, value: Any, stored: bytes, known: bytes) -> DecodedPart | None:
-        """Return the part of a stored value if it has unknown fields, without noting its objects.
+        """Return the part of a row's old value, from which the new value inherits, or None if it has no unknown fields.
 
-        This is the first half of `read`. It is enough for a row that the method has replaced without reading it,
-        because the method cannot hold any of that row's objects.
+        This is the first half of `read`, and does not note the value's objects. That is enough for a row that the
+        method has replaced without reading it, because the method cannot hold any of them.
         """
         if stored == known:
             return None
@@ -202,7 +198,7 @@ class UnknownFields(msgspec.Struct, eq=False):
 
         unchanged: The objects of each row that was read, still exists, and is not written.
         """
-        alive = {id(item) for objects in (*unchanged, *(parts_of(row.value) for row in writes)) for item in objects}
+        alive = {id(item) for objects in (*unchanged, *(objects_in(row.value) for row in writes)) for item in objects}
         were_read = {id(item) for objects in self._read for item in objects}
         # All codecs of one class share their `removed_fields`, so this takes each class once.
         removed_by_class = {id(write.codec.removed_fields): write.codec.removed_fields for write in writes}
@@ -293,7 +289,7 @@ def _decoded_part(value: Any, known: Any, stored: Any) -> DecodedPart:
 
 
 def _records_in(value: Any) -> list[Any]:
-    return [item for item in parts_of(value)[1:] if is_record(item)]
+    return [item for item in objects_in(value)[1:] if is_record(item)]
 
 
 def _array_length(record: Any) -> int:
@@ -425,8 +421,10 @@ class _Merge:
             if tree:  # An emptied collection has no records left that could own the fields.
                 raise _AmbiguousOwnerError(_why_opaque(value))
         inner = children(value, tree) if isinstance(tree, dict | list) else None
-        if inner is None:  # It is written as a scalar, or in a form whose places we cannot match with its objects.
-            self._refuse_hidden(value)
+        if inner is None:
+            # The value is written as a scalar, or a serializer has changed its form, as from a record to an array. So
+            # none of its objects has a place for unknown fields.
+            self._refuse_hidden(value, placed=())
             return
         # Then a record gets the unknown fields of that part. Only an heir does without the removed ones.
         if is_record(value):
@@ -442,12 +440,11 @@ class _Merge:
         for place, item in inner.items():
             if type(item) not in SCALARS or isinstance(tree[place], dict | list):
                 self._visit(write, item, tree[place], earlier.get(place), additions)
-        # Where a serializer has written something that we cannot match with an object, a record with unknown fields may
-        # be hidden in it.
-        shown = [*inner.values(), *self._visit_omitted(write, value, tree, earlier, additions)]
+        visited = [*inner.values(), *self._visit_omitted(write, value, tree, earlier, additions)]
+        # `children` gives None for a single place that a serializer has made up, such as a computed field.
         has_made_up_places = any(item is None and tree[place] is not None for place, item in inner.items())
         if has_made_up_places:
-            self._refuse_hidden(value, shown, part)
+            self._check_made_up_places(value, visited, part)
 
     def _visit_omitted(
         self, write: RowWrite, value: Any, tree: Any, earlier: dict[Any, DecodedPart], additions: list[_Addition]
@@ -512,22 +509,29 @@ class _Merge:
             )
         return None  # The fields have moved away with their record.
 
-    def _refuse_hidden(self, value: Any, shown: Iterable[Any] = (), part: DecodedPart | None = None) -> None:
-        """Refuse a value if its serializer's output has no place for the unknown fields of a record in it.
+    def _check_made_up_places(self, value: Any, visited: list[Any], part: DecodedPart | None) -> None:
+        """Refuse a value if a record with unknown fields may be hidden in a place that its serializer has made up.
 
-        shown: the objects in the value that do have a place, and so have been visited.
-        part: the value's own part, if it has one.
+        visited: the objects at the value's other places. part: the value's own part, if it has one.
         """
         if part is not None and any(inner.is_opaque for inner in part.inner.values()):
             return  # They are kept with the opaque part.
-        reached = {id(item) for child in shown for item in parts_of(child)}
-        if shown:
-            reached.add(id(value))  # The value has been visited too, so its own unknown fields have a place.
-        for item in parts_of(value):
-            hidden = self._parts.get(id(item))
-            if id(item) in self._in_opaque and id(item) not in reached:
+        placed = {id(item) for child in visited for item in objects_in(child)}
+        placed.add(id(value))  # The value has been visited too, so its own unknown fields have a place.
+        self._refuse_hidden(value, placed)
+
+    def _refuse_hidden(self, value: Any, placed: Collection[int]) -> None:
+        """Refuse a value if an object in it has unknown fields, but no place in the JSON.
+
+        placed: the ids of the objects that do have a place.
+        """
+        for item in objects_in(value):
+            if id(item) in placed:
+                continue
+            if id(item) in self._in_opaque:
                 raise _AmbiguousOwnerError(_why_opaque(item))
-            if hidden is not None and (hidden.fields or hidden.heritable_fields()) and id(item) not in reached:
+            hidden = self._parts.get(id(item))
+            if hidden is not None and (hidden.fields or hidden.heritable_fields()):
                 raise _AmbiguousOwnerError(
                     f"a serializer leaves no place for {_field_list(hidden)} of {type(item).__name__}; run this "
                     "command with a release that knows those fields"
@@ -541,7 +545,7 @@ class _Merge:
         """
         if type(item) in SCALARS or id(item) in self._were_read:
             return False
-        new = (inner for inner in parts_of(item) if id(inner) not in self._were_read)
+        new = (inner for inner in objects_in(item) if id(inner) not in self._were_read)
         return any(counts_collections or (is_record(inner) and not isinstance(inner, dict)) for inner in new)
 
     def _has_orphans(self, part: DecodedPart) -> bool:
@@ -555,7 +559,17 @@ class _Merge:
     ) -> dict[Any, DecodedPart]:
         """The part that each new item of a list, tuple or set takes the place of.
 
-        A position alone does not tell, because the method may have inserted, removed or sorted items too.
+        A position alone does not tell, because the method may have inserted, removed or sorted items too. Suppose that
+        the row `rows[k]` is the list `items` of `Item("aa")` and `Item("bb")`, whose unknown serials are 1 and 2:
+
+            edit                                              serials   why
+            items.reverse()                                   2, 1      No item is new.
+            items[0] = Item("cc")                             1, 2      Only one item has left, and none has moved.
+            items.pop(0); items.append(Item("cc"))            2, none   The positions have shifted.
+            items[:] = deepcopy(items[::-1])                  2, 1      `_pair_equal`
+            items[:] = [replace(i, count=5) for i in items]   1, 2      `_pair_by_position`
+            items[:] = [Item("cc"), Item("dd")]               refused   `_pair_by_position` finds a tie.
+            rows[k] = [Item("cc")]                            refused   `_refuse_changed_copies`
 
         items, tree: the collection's present objects by their places, and its new JSON. part: how it was read.
         """

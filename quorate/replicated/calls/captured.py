@@ -63,12 +63,19 @@ class SharedObjects:
     """The objects that one blocking call shares with its caller, as they were before its first run.
 
     A snapshot that began only after a conflict would be too late: a list that the first run has emptied stays the same
-    in the second.
+    in the second. A command that loses once goes through these steps:
+
+    1. `__init__` takes the snapshot. `runs_once` is true, so the call gets a run that waits for its rows.
+    2. `begin_run` has nothing to check yet, and the method runs.
+    3. The commit loses. (If it had succeeded, `note_answer` would have been the last step.)
+    4. `note_loss` raises Conflict if the objects have changed. Otherwise it clears `runs_once`, and the call joins a
+       batch. The command's calls within the next `_CONTESTED_S` join one from the start.
+    5. `begin_run` lets the second run start, because step 4 has just checked the objects.
+    6. If the batch repeats that run for a fetch or another conflict, `begin_run` checks them again.
 
     function: The call's function or method. Its package is searched even if it is installed like a library.
     shared: The objects at which the snapshot begins.
-    history: What the method's earlier calls have shown. It has four fields: whether a call `has_answered`, whether one
-        `may_lose` and so need a second run, whether a check `has_seen_change`, and until when the method is contested.
+    history: What the method's earlier calls have shown.
     """
 
     __slots__ = ("_before", "_history", "_is_query", "_label", "_needs_check", "runs_once")

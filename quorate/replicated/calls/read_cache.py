@@ -32,8 +32,9 @@ from __future__ import annotations
 
 from _thread import RLock
 from bisect import bisect_left, bisect_right, insort
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from operator import itemgetter
+from sys import getsizeof
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from msgspec import Struct, msgpack
@@ -51,14 +52,14 @@ CACHE_BYTES_MAX = 32 << 20
 _ANSWER_BYTES_MAX: Final = 256 << 10
 """A larger answer is not cached, because it would push out many small ones."""
 _ENTRY_BYTES: Final = 350
-_RANGE_BYTES: Final = 1_400
+_RANGE_BYTES: Final = 1_200
 """About what Python needs for a row, and for a page or a count, besides their keys and values."""
-_SEARCHED_PAGE_BYTES_MAX: Final = 32 << 10
-"""A larger page answers no request for a single row, because it would take longer to decode than the row to fetch."""
+_SEARCHED_PAGE_BYTES_MAX: Final = 8 << 10
+"""A larger page answers no request for a single row, because the whole page is decoded for each such request."""
 _REFILL_SHARE: Final = 0.9
 """A full cache takes in every answer again once changes have emptied it down to this share of its size."""
 _CANDIDATES_MAX: Final = 8_192
-"""A full cache remembers so many requests that it has turned away, and then forgets them all."""
+"""The cache remembers so many requests that it has seen only once, and then forgets them all."""
 _SPANS_MAX: Final = 256
 """The most spans under one prefix, because each changed key is compared with all of them. Spans can pile up: a query
 that counts the rows up to the present time has a new one in each call."""
@@ -105,14 +106,23 @@ class CacheGeneration:
         """The lengths of all prefixes that `_spans` has had. A changed key is looked up once for each of them."""
         self._pages: list[_PageBounds] = []
         """The pages in which a single row may be found, in the order of their keys."""
-        self._candidates: set[int] | None = None
-        """While the cache is full, the hashes of the latest requests whose answers it has not taken in."""
+        self._found_in_pages: deque[str] = deque(maxlen=_CANDIDATES_MAX)
+        """The keys of the rows that pages have served since the last fetch. Readers hold no lock, so they only note a
+        key here, and `add` gives the row an entry if it is popular."""
+        self._is_full = False
+        self._candidates: set[int] = set()
+        """The hashes of the latest requests that get an entry only if they are made again."""
 
     def answer(self, request: ReadRequest, revision: int) -> Any:
         """The answer at a revision that the generation has already reached, or None if it is not known."""
         entry = self._entries.get(request)
         if entry is None:
-            return self._row_in_page(request, revision) if self._pages and type(request) is str else None
+            if not self._pages or type(request) is not str:
+                return None
+            row = self._row_in_page(request, revision)
+            if row:
+                self._found_in_pages.append(request)
+            return row
         answer, read_at, _, _ = entry
         if read_at > revision:  # It may have been different at the query's revision.
             return None
@@ -149,7 +159,7 @@ class CacheGeneration:
                     self._drop(request)
         self.revision = revision
         if self.size < _REFILL_SHARE * CACHE_BYTES_MAX:
-            self._candidates = None
+            self._is_full = False
 
     def add(self, query: Fetch, answer: Fetched) -> None:
         """Cache what a fetch has found at the generation's revision."""
@@ -157,7 +167,7 @@ class CacheGeneration:
         # value, or None if the key is absent, and the revision of its last change.
         for position, row in enumerate(answer.rows):
             key = query.keys[position]
-            if key not in self._entries and (self._candidates is None or self._admits(key)):
+            if key not in self._entries and (not self._is_full or self._is_repeated(key)):
                 self._put(key, row, _ENTRY_BYTES + len(key) + len(row[0] or b""), None)
         if answer.pages or answer.counts:
             for page, rows in zip(query.pages, answer.pages, strict=False):
@@ -166,19 +176,33 @@ class CacheGeneration:
             for span, count in zip(query.counts, answer.counts, strict=False):
                 if self._admits(span):
                     self._put_range(span, count, 0)
+        if self._found_in_pages:
+            self._put_popular_rows()
         while self.size > CACHE_BYTES_MAX and self._entries:
-            self._candidates = self._candidates or set()  # From now on, `_admits` wants to see a request twice.
+            self._is_full = True
             self._forget(*self._entries.popitem(last=False))
+
+    def _put_popular_rows(self) -> None:
+        """Give an entry to each row that pages have served twice, so that further reads need not decode its page."""
+        for _ in range(len(self._found_in_pages)):  # Other threads may go on adding keys.
+            key = self._found_in_pages.popleft()
+            if key in self._entries or not self._is_repeated(key):
+                continue
+            if row := self._row_in_page(key, self.revision):
+                self._put(key, row, _ENTRY_BYTES + len(key) + len(row[0] or b""), None)
 
     def _admits(self, request: ReadRequest) -> bool:
         """Whether to cache the answer to a request.
 
-        A full cache takes only what is asked for again, so that rows which are read once push nothing out. The first
-        time, it only remembers the request as a candidate.
+        A full cache takes only what is asked for again, so that rows which are read once push nothing out.
         """
+        return request not in self._entries and (not self._is_full or self._is_repeated(request))
+
+    def _is_repeated(self, request: ReadRequest) -> bool:
+        """Return whether a request is among the candidates. If it is not, it becomes one."""
         candidates = self._candidates
-        if candidates is None or hash(request) in candidates:
-            return request not in self._entries
+        if hash(request) in candidates:
+            return True
         if len(candidates) >= _CANDIDATES_MAX:
             candidates.clear()
         candidates.add(hash(request))
@@ -191,10 +215,11 @@ class CacheGeneration:
             self._put_range(request, packed, len(packed))
             return
         first, last = rows[0][0], rows[-1][0]
-        bounds = None
+        size, bounds = len(packed) + 2 * len(last), None  # The span and its prefix may repeat the last key.
         if len(packed) <= _SEARCHED_PAGE_BYTES_MAX and not asks_index(request):  # An index's page has no rows' keys.
             bounds = _PageBounds(min(first, last), max(first, last), request)
-        self._put_range(request, packed, len(packed), last if has_more else None, bounds)
+            size += getsizeof(first) + getsizeof(last)
+        self._put_range(request, packed, size, last if has_more else None, bounds)
 
     def _put_range(
         self, request: Any, answer: Any, size: int, last: str | None = None, bounds: _PageBounds | None = None

@@ -6,6 +6,7 @@ from contextvars import Context
 from dataclasses import dataclass
 from random import Random
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from attrs import evolve
@@ -256,6 +257,16 @@ def test_a_page_answers_for_its_rows_until_one_of_them_changes(world, reverse, o
     assert world.ask(STALL.rows, keys[0], at_least=world.store.revision).value == [Fruit(2)]
     assert cached_rows() == {keys[0]: Fruit(2)}
     assert not world.cache.generation._pages
+
+
+def test_a_popular_row_of_a_page_is_read_without_decoding_the_page(world, monkeypatch):
+    world.ask(STALL.page, 0, None, False, 6, 0)
+    for key in 1, 1, 2, 11:
+        world.ask(STALL.rows, key)
+    monkeypatch.setattr(read_cache, "_decode_page", decode := Mock(wraps=read_cache._decode_page))
+    assert (world.ask(STALL.rows, 1).value, decode.call_count) == ([Fruit(1)], 0)
+    assert (world.ask(STALL.rows, 2).value, decode.call_count) == ([Fruit(1)], 1)
+    assert world.requests == 2
 
 
 def test_a_cache_that_changes_have_emptied_takes_every_answer_again(world, monkeypatch):

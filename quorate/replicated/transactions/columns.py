@@ -104,7 +104,7 @@ class Columns:
 
     rows: the run's decoded rows by their keys (quorate/replicated/tables/rows.py). scanned: how to decode the rows of
     each table that the run has looped over, by its prefix. Both grow while the run goes on.
-    length_max: how many values of each list to look at.
+    records_max: how many items of each list to take apart. A list of plain keys is cheap, and has no such limit.
     """
 
     def __init__(
@@ -113,14 +113,14 @@ class Columns:
         arguments: tuple[Any, ...],
         rows: dict[str, Any],
         scanned: Mapping[str, tuple[KeyCodec | None, ValueCodec]],
-        length_max: int = COLUMN_MAX,
+        records_max: int = COLUMN_MAX,
     ) -> None:
         assert run.prefetch_hints, "only a run that fetches lacks rows"
         self._run = run
         self._hints = run.prefetch_hints
         """The call's earlier predictions are in its `prefetched`, and all fetched rows are in its `working_set`."""
         self._arguments, self._rows, self._scanned = arguments, rows, scanned
-        self.length_max = length_max
+        self.records_max = records_max
         self.by_name: dict[Hashable, list[Any]] = {}
         """The columns, each under a name that says where its values come from."""
 
@@ -252,7 +252,7 @@ class Columns:
         if PLAIN_PARTS.issuperset(map(type, values)):
             column += values
         else:
-            for position, value in enumerate(values):
+            for position, value in enumerate(islice(values, self.records_max)):
                 if issubclass(type(value), _KEY_PARTS):
                     column.append(value)
                 elif depth < _DEPTH_MAX:
@@ -260,11 +260,11 @@ class Columns:
                     # whole, and also take it apart.
                     if issubclass(type(value), tuple) and all(issubclass(type(part), _KEY_PARTS) for part in value):
                         column.append(value)
-                    _take_apart(value, parts, self.length_max, argument=None if depth else position)
+                    _take_apart(value, parts, argument=None if depth else position)
         if column:
             self.by_name[name] = self.by_name.get(name, [])[-COLUMN_MAX:] + column
         for part_name, part_values in parts.items():
-            self._add(part_values[: self.length_max], (name, part_name), depth + 1)
+            self._add(part_values[:COLUMN_MAX], (name, part_name), depth + 1)
 
 
 class _IgnoreErrors:
@@ -281,8 +281,8 @@ ignore_errors: Final = _IgnoreErrors()
 """A prediction runs the program's own code, such as validators, on values that the method may never use."""
 
 
-def _take_apart(value: Any, parts: _Groups, length_max: int, argument: int | None) -> None:
-    """Add the fields of a value, or its first `length_max` items, to the groups in `parts`.
+def _take_apart(value: Any, parts: _Groups, argument: int | None) -> None:
+    """Add the items or fields of a value to the groups in `parts`.
 
     argument: the value's position if it is an argument or a variable, and None if it is nested in one or is a row.
         That has two effects. It is in the name of each group, so two arguments get separate columns, while the records
@@ -291,15 +291,15 @@ def _take_apart(value: Any, parts: _Groups, length_max: int, argument: int | Non
     """
     kind: Any = type(value)
     if issubclass(kind, dict):
-        parts[argument, "key"] += islice(value, length_max)
-        parts[argument, "value"] += islice(value.values(), length_max)
+        parts[argument, "key"] += islice(value, COLUMN_MAX)
+        parts[argument, "value"] += islice(value.values(), COLUMN_MAX)
     elif issubclass(kind, tuple) and argument is None and len(value) <= _RECORD_PARTS_MAX:
         for position, part in enumerate(value):
             parts[argument, position].append(part)
     elif issubclass(kind, (list, tuple, set, frozenset, deque, range)):
         items = parts[argument, "item"]
-        if len(items) < length_max:
-            items += islice(value, length_max)
+        if len(items) < COLUMN_MAX:
+            items += islice(value, COLUMN_MAX)
     else:
         for name in field_names(kind) or ():
             with ignore_errors:

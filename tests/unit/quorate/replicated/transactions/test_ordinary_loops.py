@@ -89,6 +89,23 @@ def test_a_short_block_with_unique_values_does_not_search_a_long_list_of_its_cal
     assert take_apart.call_count < 2_000
 
 
+@pytest.mark.parametrize("form", ["block", "closure"])
+def test_unique_values_from_the_end_of_a_long_list_are_looked_up_together(ledger, form):
+    first, names = next(first_keys), [f"{form} {number}" for number in range(10_000)]
+
+    def add_last(state):
+        for number in range(100):
+            state.unique[first + number] = Entry(names[9_900 + number], 0)
+
+    with count_requests() as cost:
+        if form == "closure":
+            run_command(ledger, add_last)
+        else:
+            with transaction(ledger) as state:
+                add_last(state)
+    assert cost.requests <= 10
+
+
 class WatchedLedger(Ledger, name="ledger"):
     @query
     def amounts(self, reverse):

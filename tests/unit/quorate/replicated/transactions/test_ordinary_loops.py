@@ -3,6 +3,7 @@
 import asyncio
 import weakref
 from itertools import count
+from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
@@ -89,16 +90,19 @@ def test_a_short_block_with_unique_values_does_not_search_a_long_list_of_its_cal
     assert take_apart.call_count < 2_000
 
 
-@pytest.mark.parametrize("form", ["block", "closure"])
+@pytest.mark.parametrize("form", ["block", "closure", "object"])
 def test_unique_values_from_the_end_of_a_long_list_are_looked_up_together(ledger, form):
     first, names = next(first_keys), [f"{form} {number}" for number in range(10_000)]
 
+    source = SimpleNamespace(names=names) if form == "object" else names
+
     def add_last(state):
         for number in range(100):
-            state.unique[first + number] = Entry(names[9_900 + number], 0)
+            name = getattr(source, "names", source)[9_900 + number]
+            state.unique[first + number] = Entry(name, 0)
 
     with count_requests() as cost:
-        if form == "closure":
+        if form != "block":
             run_command(ledger, add_last)
         else:
             with transaction(ledger) as state:

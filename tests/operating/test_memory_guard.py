@@ -22,11 +22,17 @@ import runpy, sys
 from pathlib import Path
 from transport.system import memory
 
-def use(file=Path(sys.argv.pop(1))):
-    limit, used = map(int, file.read_text().split())
-    return memory.MemoryUse(used << 20 or memory.anonymous_bytes(), limit << 20)
+file, real_own = Path(sys.argv.pop(1)), memory.anonymous_bytes
+
+def pretended():
+    return [int(mib) << 20 for mib in file.read_text().split()]
+
+def use():
+    limit, used, _ = pretended()
+    return memory.MemoryUse(used or real_own(), limit)
 
 memory._limits = lambda _: [use()]
+memory.anonymous_bytes = lambda: pretended()[2] or real_own()
 runpy.run_module("quorate", run_name="__main__")
 """
 
@@ -64,10 +70,14 @@ class IndexedDesk(Replicated, name="desk"):
 
 @pytest.fixture
 def limit(tmp_path):
-    """Sets a server's limit in MiB, also while it runs. used: by its whole container; 0 for the server's own."""
+    """Sets a server's limit in MiB, also while it runs.
 
-    def set_limit(server, mib, used=0):
-        (tmp_path / "next").write_text(f"{mib} {used}")
+    used: by its whole container; 0 for the server's own memory.
+    own: the server's part of that; 0 for its real memory. The rest then shrinks whenever the server grows.
+    """
+
+    def set_limit(server, mib, used=0, own=0):
+        (tmp_path / "next").write_text(f"{mib} {used} {own}")
         server.program = [sys.executable, "-c", LIMITED, str((tmp_path / "next").replace(tmp_path / server.address))]
         return server
 
@@ -115,16 +125,16 @@ def test_a_majority_decides_and_a_full_store_goes_on_with_all_but_growth(cluster
         limit(cluster.add("--etcd", f"127.0.0.1:{cluster.port(index) + 2}"), 300).start()
     cluster.agree()
     leader, (follower, other) = cluster.leader(), cluster.followers()
-    # The budget below is about 8 MiB, and grows with a server's own memory, so the data has to be well above it.
+    # Other processes will take 202 MiB, which leaves a budget of less than 10 MiB.
     assert burst(leader, 14) == 14
     with SyncClient(follower.address, timeout_s=DEADLINE_S) as client:
         desk = Desk.on(client)
         desk.note(0)
-        limit(leader, 300, used=266)
+        limit(leader, 300, used=266, own=64)
         wait_until("it warns", lambda: "too little memory" in str(leader.ask("health")["warnings"]))
         desk.post(1)
 
-        limit(other, 300, used=266)
+        limit(other, 300, used=266, own=64)
         wait_full(*cluster.servers)
         with pytest.raises(StoreFull, match="memory limit"):
             desk.note(2)

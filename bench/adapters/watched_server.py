@@ -19,7 +19,7 @@ from actors.config import HISTORY_SIZE_DEFAULT, VOTERS_MAX_DEFAULT, NodeConfig
 from actors.server.process import run
 from bench.harness.stalls import StallProbe
 from quorate.settings.log_setup import configure_logs
-from storage.kv.state.sorted_map import HotBudget, SortedMap
+from storage.kv.state.sorted_map import SortedMap
 
 SMALL_HOT_BYTES: Final = 4 << 20
 SMALL_HISTORY_BYTES: Final = 8 << 20
@@ -37,7 +37,8 @@ def main() -> None:
     parser.add_argument("--small-budgets", action="store_true")
     given = parser.parse_args()
     if given.small_budgets:
-        SortedMap.budget = HotBudget(SMALL_HOT_BYTES, SMALL_HOT_BYTES // 2)
+        # bench/durations.py runs this file with earlier releases too, in which the class has another name.
+        SortedMap.budget = type(SortedMap.budget)(SMALL_HOT_BYTES, SMALL_HOT_BYTES // 2)
     gc.set_threshold(10_000, 50, 100)  # as in cli.py
     config = NodeConfig(
         given.data_dir,

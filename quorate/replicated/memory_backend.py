@@ -17,10 +17,11 @@ from quorate.errors import LeaseLost, StoredDuplicate
 from quorate.held_locks import HOLDS
 from quorate.memory import AsyncMemoryClient, MemoryClient, is_lost_in, memory_of
 from quorate.replicated.base_backend import BaseBackend, is_query
-from quorate.replicated.calls.call import CLAIM_LOST, LOCK_LOST, CallOutcome, Guard, Invocation, MethodCall
+from quorate.replicated.calls.call import CallOutcome, Invocation, MethodCall
 from quorate.replicated.calls.captured import SharedObjects
 from quorate.replicated.calls.costs import is_counted
 from quorate.replicated.calls.fence import FENCE, ClaimFence, current_guard
+from quorate.replicated.calls.guards import CLAIM_LOST, LOCK_LOST, Guard
 from quorate.replicated.calls.links import BatchLink, MemoryLink, without_row
 from quorate.replicated.calls.runner import run_in_store
 from quorate.replicated.own_writes import record_write

@@ -30,7 +30,7 @@ from typing import Any
 from uuid import uuid4
 
 from quorate import Client, OutcomeUnknown, Replicated, SyncClient, Table, command, query
-from quorate.replicated.calls import batchers
+from quorate.replicated.calls import thread_batcher
 from transport.system.greenlets import original
 
 RUNNER = ("/quorate/replicated/",)
@@ -273,7 +273,7 @@ def main(kind: str, address: str, seed: int, stride: int) -> None:
         sweep(lambda line: interrupt_caller(client, line, rng, is_first=True), rng, stride)
         if kind == "threads":
             sweep(lambda line: interrupt_query(client, line, rng), rng, stride)
-        batchers.DIRECT_CALLS_MAX = 0  # From here on all calls queue.
+        thread_batcher.DIRECT_CALLS_MAX = 0  # From here on all calls queue.
         sweep(lambda line: interrupt_caller(client, line, rng, is_first=True), rng, stride)
         sweep(lambda line: interrupt_caller(client, line, rng, is_first=False), rng, max(1, stride // 4))
         if kind == "greenlets":

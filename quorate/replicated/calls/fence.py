@@ -35,8 +35,8 @@ from quorate.held_locks import HOLDS, WORK
 from quorate.internals import client_of_lock, cluster_id_of
 from quorate.lock import Lock
 from quorate.memory import AsyncMemoryClient
-from quorate.replicated.calls.call import CLAIM_LOST, Guard
 from quorate.replicated.calls.client_loop import make_future, wait_for
+from quorate.replicated.calls.guards import CLAIM_LOST, Guard
 from storage.kv.messages.protocol import Compare
 from transport.util.text import shortened
 

@@ -9,30 +9,31 @@ read at the newest revision. Suppose that a block has read 5 pens at revision 7,
 revision 9. If there are still 5 pens, the run might as well have begun at 9, so it goes on. Otherwise it raises
 Conflict.
 
-The work is done in `_fetch_for_run` and `_commit_or_lose`, and all their requests go through `wait`. The single steps
-that they use, such as `fetch_or_wait` and `try_commit`, are in the base class (batch.py).
+The work is done in `_fetch_for_run` and `_commit_or_lose`, and all their requests go through `wait`. The base class
+(batch.py) provides the working set, the fetcher and `try_commit`. Its loop of attempts is not used.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Collection, Coroutine
 from contextlib import suppress
 from contextvars import ContextVar
+from enum import Enum, auto
 from time import monotonic
 from typing import Any, Final, NamedTuple
 
 from quorate.errors import Compacted, Conflict
-from quorate.replicated.calls.batch import Batch, FetchResult, ReadSet
+from quorate.replicated.calls.batch import Batch
 from quorate.replicated.calls.call import MethodCall
 from quorate.replicated.calls.contention import Contender, Contention
 from quorate.replicated.calls.costs import traced_for
 from quorate.replicated.calls.fetcher import InstanceCache
-from quorate.replicated.calls.links import BatchLink
+from quorate.replicated.calls.links import BatchLink, IndexUnready
 from quorate.replicated.transactions.read_requests import ReadRequest, asks_index, is_long_scan
 from quorate.replicated.transactions.transaction import Transaction
 from quorate.replicated.transactions.working_set import RetryLookup, WorkingSet
 from quorate.sync_client import run_at_once
-from storage.kv.messages.commit_protocol import OffsetPage
+from storage.kv.messages.commit_protocol import BEING_DELETED, OffsetPage
 from transport.client.errors import ClientError
 
 _SHORT_FETCHES: Final = 16
@@ -44,6 +45,24 @@ The time doubles with each loss, and twice the block's own time is added.
 """
 _RETRY_WITHIN_S: Final = 3.0
 """A block that begins later than this after a loss does not count as its retry."""
+
+
+class _FetchResult(Enum):
+    """What has come of a fetch for a run that cannot be repeated."""
+
+    ANSWERED = auto()
+    WAITED_FOR_INDEX = auto()
+    """An index could not answer. It can now, or else the run has to scan the table."""
+    REVISION_LOST = auto()
+    """The run's revision cannot be read any more, because of a compaction or a deletion."""
+
+
+class _ReadSet(NamedTuple):
+    """What a run has read so far."""
+
+    requests: set[ReadRequest]
+    is_incomplete: bool
+    """Whether the run has read more than this, because pages were dropped to save memory."""
 
 
 class _Loss(NamedTuple):
@@ -134,8 +153,15 @@ class InteractiveBatch(Batch):
         self._is_waiting = False
         self._changed: list[ReadRequest] = []
         """What the latest catching up has found to differ."""
-        contention = _BlockContention(link, cache.contender, earlier.losses if earlier else 0)
-        self.begin_only_run(self._fetch_for_run, contention)
+        self.contention = _BlockContention(link, cache.contender, earlier.losses if earlier else 0)
+        # A wrong guess or an old state would need a second run. So the run makes no guesses, and its first fetch is
+        # linearizable: without any calls, and with `is_current`, the fetcher neither reads an old state nor resumes at
+        # a revision.
+        self.working_set.runs_once = True
+        self.working_set.may_guess = False
+        self.working_set.on_miss = self._fetch_for_run
+        self.fetcher.begin_attempt(calls=[], is_current=True)
+        call.begin_only_run(self.working_set)
 
     def take_over(self, run: Transaction, revision: int | None, answers: dict[ReadRequest, Any]) -> None:
         """Continue a query that has begun on its fast path, and has got these answers at this revision.
@@ -146,7 +172,8 @@ class InteractiveBatch(Batch):
         run.speculation = run.prefetch_hints = self._call.transaction.speculation
         self._call.transaction = run
         if answers and revision is not None:
-            self.resume_at(revision, answers)
+            self.working_set.resume(revision, answers)
+            self.fetcher.is_fresh = True  # The fast path has fetched after the query began.
 
     def wait[T](self, work: Callable[[], T]) -> T:
         """Call `work`, which makes requests for the block, and return its result.
@@ -193,7 +220,8 @@ class InteractiveBatch(Batch):
 
     def close(self) -> None:
         """Give up the read snapshot, and a reservation that no retry needs."""
-        self.end_only_run()
+        self.working_set.on_miss = None
+        self.calls[0].is_over = True
         with suppress(ClientError):
             run_at_once(self.release())
 
@@ -218,19 +246,40 @@ class InteractiveBatch(Batch):
 
         If not, the batch has waited for an index or a deletion, or has lost its revision. The run then has to catch up.
         """
-        read_set = self.read_set()  # The working set forgets this unless the fetch is answered.
-        result = await self.fetch_or_wait()
-        if result is FetchResult.ANSWERED:
+        read_set = self._read_set()  # The working set forgets this unless the fetch is answered.
+        result = await self._fetch_or_wait()
+        if result is _FetchResult.ANSWERED:
             return True
-        if result is FetchResult.WAITED_FOR_INDEX and self._call.is_query:
+        if result is _FetchResult.WAITED_FOR_INDEX and self._call.is_query:
             # An index also answers for earlier revisions, so a query can stay at its own. Catching up could only end
             # in a needless Conflict.
-            self.restore_read_set(read_set)
+            self.working_set.used, self.working_set.has_dropped_pages = read_set
         else:
             await self._catch_up(read_set)
         return False
 
-    async def _catch_up(self, read_set: ReadSet) -> None:
+    async def _fetch_or_wait(self) -> _FetchResult:
+        """Fetch what the run has missed, or wait for the deletion or the index that is in the way.
+
+        Unless the fetch is answered, the working set forgets what the run has read.
+        """
+        try:
+            await self.fetcher.fetch(self.calls)
+        except Compacted as error:
+            if error.revision == BEING_DELETED:
+                await self.wait_for_deletion()
+            else:
+                self.working_set.forget_runs()
+            return _FetchResult.REVISION_LOST
+        except IndexUnready as unready:
+            await self.wait_for_index(unready)
+            return _FetchResult.WAITED_FOR_INDEX
+        return _FetchResult.ANSWERED
+
+    def _read_set(self) -> _ReadSet:
+        return _ReadSet(self.working_set.used, self.working_set.has_dropped_pages)
+
+    async def _catch_up(self, read_set: _ReadSet) -> None:
         """Move to the newest revision, or raise Conflict if the run would have read something else there."""
         working_set, call = self.working_set, self._call
         if read_set.is_incomplete:  # A long scan has dropped its pages, so there is nothing to compare them with.
@@ -239,7 +288,7 @@ class InteractiveBatch(Batch):
         guard_keys = self._guard_keys()
         compared = [request for request in read_set.requests if _first_key(request) not in guard_keys]
         seen = {request: working_set.peek(request) for request in compared}
-        is_in_time = await self.refetch(seen)  # This reads the same requests at the newest revision.
+        is_in_time = await self._refetch(seen)  # This reads the same requests at the newest revision.
         if not is_in_time:
             return  # The call has the timeout's error as its ending.
         self._changed = [request for request, answer in seen.items() if working_set.peek(request) != answer]
@@ -255,6 +304,25 @@ class InteractiveBatch(Batch):
                 working_set.revision,
                 call.contested,
             )
+
+    async def _refetch(self, requests: Collection[ReadRequest]) -> bool:
+        """Move to the newest revision, and read these answers there. Returns False if the call's time runs out."""
+        working_set = self.working_set
+        working_set.forget_runs()
+        # This takes several fetches if the answers do not fit into one. If one of those is not answered, the revision
+        # may be gone, so all answers are read again at a new one.
+        needs_new_revision, missing = True, [*requests]
+        while needs_new_revision or missing:
+            if not self.calls_in_time():
+                return False
+            if needs_new_revision:
+                self.fetcher.begin_attempt(calls=[], is_current=True)
+                missing = [*requests]
+            working_set.missed = missing
+            needs_new_revision = await self._fetch_or_wait() is not _FetchResult.ANSWERED
+            missing = [request for request in requests if not working_set.knows(request)]
+        working_set.used.update(requests)
+        return True
 
     def _guard_keys(self) -> set[str]:
         guard = self._call.guard
@@ -315,7 +383,7 @@ class InteractiveBatch(Batch):
             has_lost = call.losses > losses_before
             has_scanned = run.read_spans or run.indexes
             if has_lost or not has_scanned:
-                await self._catch_up(self.read_set())
+                await self._catch_up(self._read_set())
             self.contention.reserve_for(_HOLD_MS)  # This retry is certain, so a reservation is not wasted.
 
 

@@ -12,6 +12,7 @@ import pytest
 
 from quorate.replicated.calls.batch import Batch
 from quorate.replicated.calls.call import MethodCall
+from quorate.replicated.calls.guards import Guard
 from quorate.replicated.calls.interactive_batch import InteractiveBatch
 from quorate.replicated.queues import Queue
 from quorate.replicated.transactions.transaction import Transaction
@@ -82,9 +83,7 @@ MUTANTS = {
         "indexes", commits._changed, "(keys, lookups, revision)", "(keys, [one for one in lookups if one[2]], revision)"
     ),
     "counts are not validated": Mutant("counts", commits._changed, "if Lookups(", "if False and Lookups("),
-    "a lost claim commits": Mutant(
-        "consumers", MethodCall._check_guard, "held = guard.key", "held = ''", "twice|two claims"
-    ),
+    "a lost claim commits": Mutant("consumers", Guard.check_claim, "held = self.key", "held = ''", "twice|two claims"),
     "a lapsed claim is dropped": Mutant(
         "consumers", claims.make_ready, "if any(", "if state == b'claimed' or any(", "never handled"
     ),

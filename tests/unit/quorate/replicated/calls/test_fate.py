@@ -16,10 +16,10 @@ from uuid import uuid4
 import pytest
 
 from quorate import Client, Conflict, NoLeader, OutcomeUnknown, SyncClient
-from quorate.replicated.calls import batchers, links
+from quorate.replicated.calls import batchers, links, thread_batcher
 from quorate.replicated.calls import call as calls
-from quorate.replicated.calls.batchers import ThreadBatcher
 from quorate.replicated.calls.runner import runner_of
+from quorate.replicated.calls.thread_batcher import ThreadBatcher
 from quorate.replicated.transactions.transaction import Transaction
 from quorate.testing import Servers
 from storage.kv.messages import protocol as kv
@@ -224,7 +224,7 @@ def test_a_call_leaves_a_batch_in_which_a_method_hangs(address: str, monkeypatch
     key, now = uuid4().hex, [1e12]
     has_begun, may_start, may_end = threading.Event(), threading.Event(), threading.Event()
     monkeypatch.setattr(calls, "monotonic", lambda: now[0])
-    monkeypatch.setattr(batchers, "_SLEEP_MAX_S", 0.1)
+    monkeypatch.setattr(thread_batcher, "_SLEEP_MAX_S", 0.1)
 
     def hang(_: Transaction) -> None:
         if not may_end.is_set():
@@ -239,7 +239,7 @@ def test_a_call_leaves_a_batch_in_which_a_method_hangs(address: str, monkeypatch
             has_begun.wait()
             quick = pool.submit(run, client, lambda tx: tx.add(key, 1))
             stuck = pool.submit(run, client, hang)
-            while len(batcher._waiting) < 2:
+            while len(batcher.queue) < 2:
                 may_start.wait(0.001)
             may_start.set()
             quick.result()
@@ -335,7 +335,7 @@ def test_a_call_goes_on_at_once_if_no_thread_can_start(address: str, monkeypatch
     def refuse(*_: object) -> None:
         raise RuntimeError("can't create new thread at interpreter shutdown")
 
-    monkeypatch.setattr(batchers, "_thread", SimpleNamespace(start_new_thread=refuse))
+    monkeypatch.setattr(thread_batcher, "_thread", SimpleNamespace(start_new_thread=refuse))
     monkeypatch.setattr(calls, "monotonic", lambda: 1e12)
     has_begun, may_end = threading.Event(), threading.Event()
     with SyncClient(address, timeout_s=30) as client, ThreadPoolExecutor(2) as pool:
@@ -345,7 +345,7 @@ def test_a_call_goes_on_at_once_if_no_thread_can_start(address: str, monkeypatch
             pool.submit(run, client, steps(lambda _: has_begun.set(), lambda _: may_end.wait()))
             has_begun.wait()
             second = pool.submit(run, client, lambda _: "done")
-            while not batcher._waiting:
+            while not batcher.queue:
                 may_end.wait(0.001)
             may_end.set()
             assert second.result(10) == "done"
@@ -380,13 +380,13 @@ def test_a_crowd_sleeps_through_an_election_and_shares_its_commits(
     monkeypatch.setattr(calls, "monotonic", lambda: now[0])
     monkeypatch.setattr(links.BatchLink, "propose", propose_later)
     monkeypatch.setattr(calls.MethodCall, "review", note_review)
-    monkeypatch.setattr(batchers, "_SLEEP_MAX_S", 0.1 if waited_s else 600)
+    monkeypatch.setattr(thread_batcher, "_SLEEP_MAX_S", 0.1 if waited_s else 600)
     with SyncClient(address, timeout_s=600) as client, ThreadPoolExecutor(threads) as pool:
         batcher = runner_of(client)._batchers.of_commands(ThreadBatcher, "", None).own("")
         batcher._permit_s = 600
         try:
             answers = pool.map(run, [client] * threads, [lambda tx: tx.add(key, 1)] * threads)
-            while len(batcher._waiting) < threads - 1:
+            while len(batcher.queue) < threads - 1:
                 has_leader.wait(0.001)
             now[0] += waited_s
             while len(reviewed) < (threads - 1 if waited_s else 3):
@@ -404,7 +404,7 @@ def test_the_next_in_line_takes_over_from_each_batch_that_hangs(address: str, mo
     """It has gone to sleep for half its time, since it was not the first when it came."""
     monkeypatch.setattr(batchers, "BATCH_CALLS_MAX", 1)
     monkeypatch.setattr(batchers, "PERMIT_MAX_S", 0.1)
-    monkeypatch.setattr(batchers, "_SLEEP_MAX_S", 600)
+    monkeypatch.setattr(thread_batcher, "_SLEEP_MAX_S", 600)
     all_run = threading.Barrier(4, timeout=30)
     with SyncClient(address, timeout_s=100) as client, ThreadPoolExecutor(4) as pool:
         run(client, lambda tx: tx.add(uuid4().hex, 1))

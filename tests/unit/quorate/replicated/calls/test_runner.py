@@ -18,7 +18,7 @@ import pytest
 
 from actors.gateway.admission.permissions import keys_in
 from quorate import Client, LeaseLost, NoLeader, OutcomeUnknown, Refused, SyncClient, TooLarge
-from quorate.replicated.calls.call import Guard
+from quorate.replicated.calls.guards import Guard
 from quorate.replicated.calls.runner import runner_of
 from quorate.replicated.transactions.transaction import Transaction
 from quorate.testing import Servers

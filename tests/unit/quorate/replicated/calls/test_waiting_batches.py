@@ -8,8 +8,9 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from quorate import Compacted, Conflict, SyncClient
-from quorate.replicated.calls import batchers
-from quorate.replicated.calls.call import Guard, Invocation
+from quorate.replicated.calls import batchers, thread_batcher
+from quorate.replicated.calls.call import Invocation
+from quorate.replicated.calls.guards import Guard
 from quorate.replicated.calls.links import BlockingLink
 from quorate.replicated.calls.read_snapshot import ReadSnapshot
 from quorate.replicated.calls.runner import runner_of
@@ -150,8 +151,8 @@ def check_blocking_calls(address):
     ):
         propose = BlockingLink.propose
         patch.setattr(batchers, "PERMIT_MAX_S", 30)
-        patch.setattr(batchers, "has_local_socket", lambda _: False)
-        patch.setattr(batchers, "blocking_link", BlockingLink)
+        patch.setattr(thread_batcher, "has_local_socket", lambda _: False)
+        patch.setattr(thread_batcher, "blocking_link", BlockingLink)
         patch.setattr(BlockingLink, "propose", turn_back)
         patch.setattr(BlockingLink, "_sleep", sleep)
         client.kv.put("busy", "0")
@@ -161,7 +162,9 @@ def check_blocking_calls(address):
         later = [pool.submit(runner.run, increment("busy")) for _ in range(5)]
         assert runner.run(increment("quiet")).value == 1
         (waiting_batch,) = (
-            runner._batchers.of_commands(batchers.ThreadBatcher, "", hub_of_caller()).own("")._waiting_batches.values()
+            runner._batchers.of_commands(thread_batcher.ThreadBatcher, "", hub_of_caller())
+            .own("")
+            .waiting_batches.values()
         )
         while len(waiting_batch.parked) < len(later):
             assert not first.done()

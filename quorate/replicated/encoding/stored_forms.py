@@ -2,9 +2,9 @@
 
 Take an indexed `price: Decimal` whose serializer writes cents. The servers index a row's JSON, so they know the row
 under 1990, and `find(Decimal("19.90"))` has to ask for 1990 too. We call the function that converts such a value the
-field's *form*. index_layout.py asks for it when a class declares an index.
+field's *form*. index_attributes.py asks for it when a class declares an index.
 
-index_layout.py refuses an index on a field that declares a serializer directly. But a serializer can also hide in a
+index_attributes.py refuses an index on a field that declares a serializer directly. But a serializer can also hide in a
 union, a type alias or the model's config, and only the model knows them all. So we never interpret a serializer. We put
 the value into a blank instance, and have the model write that.
 

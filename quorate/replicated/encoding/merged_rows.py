@@ -1,0 +1,131 @@
+"""Adds the unknown fields to a row's new JSON, and checks that the row still reads back as its value.
+
+field_owners.py has decided which record gets which fields, and gives an `Addition` for each. `merged_row` then turns
+`{"name":"Anna"}` and the unknown `{"phone":"1"}` into `{"name":"Anna","phone":"1"}`.
+
+Usually that is all. But a field that this release does not write may still change what it reads, for example through a
+validator. `_without_interfering_fields` then leaves out the fields that do so, or refuses the command if that would
+lose data.
+
+A *tree* is parsed JSON. *Gaps* are the fields that a record's JSON lacks because their default is only in its class.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+
+from quorate.replicated.encoding.decoded_parts import DecodedPart, array_length, records_in
+from quorate.replicated.encoding.field_owners import Addition, RowWrite, refusal, why_opaque
+from quorate.replicated.encoding.json_trees import (
+    parse,
+    read_as,
+)
+from quorate.replicated.encoding.values import to_json
+
+type _FieldFilter = Callable[[tuple[type, Any]], bool]
+"""Says whether to add an unknown field, given the record's class and the field's name."""
+
+
+def merged_row(write: RowWrite, tree: Any, additions: list[Addition]) -> bytes:
+    """The row with its unknown fields.  Raises TypeError unless these bytes read back as the value."""
+    # `whole` is the row's JSON with its gaps filled, but still without unknown fields.
+    whole = write.codec.fill(write.value, write.raw, write.gaps) if write.gaps else write.raw
+    if not additions:
+        return whole
+    if write.gaps:
+        _add_defaults(tree, parse(whole))
+    plain = [addition.tree.copy() for addition in additions]  # Each `encode` starts again from these copies.
+
+    # Each addition's tree is an object or an array inside `tree`, so `_set_fields` changes `tree` too.
+    def encode(keeps: _FieldFilter) -> bytes:
+        for addition, original in zip(additions, plain, strict=True):
+            _set_fields(addition, original, keeps)
+        return to_json(tree)
+
+    raw = encode(lambda _: True)
+    if write.codec.reads_back(write.value, raw):
+        return raw
+    return _without_interfering_fields(write, additions, encode)
+
+
+def _without_interfering_fields(
+    write: RowWrite, additions: list[Addition], encode: Callable[[_FieldFilter], bytes]
+) -> bytes:
+    """The row without those unknown fields that change what this release reads.
+
+    Usually such a field is not unknown after all, as when a validator turns an old `name` into `first_name` and
+    `last_name`, and would undo the method's change of those. To find it, we begin without any unknown field, and add
+    them one at a time.
+    """
+    owners = {(type(addition.value), name): addition.part for addition in additions for name in addition.part.fields}
+    kept: set[tuple[type, Any]] = set()
+    if not write.codec.reads_back(write.value, encode(kept.__contains__)):
+        raise refusal(write, why_opaque(write.value))
+    for (kind, name), part in owners.items():
+        raw = encode({*kept, (kind, name)}.__contains__)
+        if write.codec.reads_back(write.value, raw):
+            kept.add((kind, name))
+        # The field may be left out if it only changes a value, or if a validator has used it when the row was read.
+        # Otherwise leaving it out would lose data.
+        elif not (_has_same_classes(write, raw) or _was_used(part, name)):
+            why = f"this release cannot read a {kind.__name__} that has {name!r:.80}"
+            raise refusal(write, f"{why}; run this command with a release that knows that field")
+    return encode(kept.__contains__)
+
+
+def _add_defaults(tree: Any, whole: Any) -> None:
+    """Add to a tree the defaults that only `whole` has. This works in place, because the additions refer into it."""
+    if isinstance(tree, dict) and isinstance(whole, dict):
+        for name, item in whole.items():
+            _add_defaults(tree.setdefault(name, item), item)
+    elif isinstance(tree, list) and isinstance(whole, list):
+        for own, item in zip(tree, whole, strict=False):
+            _add_defaults(own, item)
+
+
+def _set_fields(addition: Addition, original: Any, keeps: _FieldFilter) -> None:
+    """Reset a record's tree in place, and add the unknown fields that `keeps` accepts by their class and name."""
+    part, value, tree = addition.part, addition.value, addition.tree
+    fields = {name: item for name, item in part.fields.items() if keeps((type(value), name))}
+    content = part.stored if part.is_opaque else original
+    if isinstance(tree, dict):
+        tree.clear()
+        tree.update(content)
+        tree.update({name: item for name, item in fields.items() if name not in content})
+        return
+    tree[:] = content
+    if fields:
+        # With `omit_defaults`, an array may end before its last known field. The unknown fields must keep their
+        # positions, so the omitted values are written after all.
+        values = msgspec.structs.astuple(value)
+        missing = array_length(value) - len(tree)
+        tree.extend(values[len(values) - missing :])
+        # For the same reason, a rejected field becomes null if a later one is kept.
+        positions = [*part.fields]
+        last_kept = positions.index(max(fields))
+        tree.extend(map(fields.get, positions[: last_kept + 1]))
+
+
+def _has_same_classes(write: RowWrite, raw: bytes) -> bool:
+    """Whether `raw` can be read, and gives records of the same classes as the row's value has.
+
+    An added field can make a union choose another member.
+    """
+    try:
+        back = write.codec.decode(write.codec.with_stored_names(raw), write.key)
+    except TypeError:
+        return False
+    return Counter(map(type, records_in([back]))) == Counter(map(type, records_in([write.value])))
+
+
+def _was_used(part: DecodedPart, name: Any) -> bool:
+    """Whether a record would have been read differently without a stored field."""
+    if not isinstance(part.stored, dict) or isinstance(part.value, dict):
+        return False
+    without = {other: item for other, item in part.stored.items() if other != name}
+    # `read_as` decodes a tree as a class, and returns the JSON of the result.
+    return read_as(type(part.value), without) != read_as(type(part.value), part.stored)

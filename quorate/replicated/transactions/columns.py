@@ -14,8 +14,9 @@ To collect values takes time, so we add the sources one by one, and only while t
 3. The method's local variables. Only `places_in_loop` goes this far. It serves a loop that makes a lookup, a scan or a
    count in each pass, such as `for email in emails: by_email.find(email)`.
 
-We test a value's `type` instead of using `isinstance`, which would evaluate a lazy proxy such as Django's
-`request.user`, and raise for a dead `weakref.proxy`.
+The method may never use a value that we come across, so we look only at what is stored in it. That is why we avoid
+`isinstance`, which would evaluate a lazy proxy such as Django's `request.user`, and `getattr`, which would make
+SQLAlchemy flush its session and reload an expired object. We also bypass the methods of a subclass of `list` or `dict`.
 """
 
 from __future__ import annotations
@@ -26,7 +27,10 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import date
 from enum import Enum
+from functools import lru_cache
+from inspect import getattr_static
 from itertools import islice
+from types import MemberDescriptorType
 from typing import Any, Final, NamedTuple, TypeAlias
 from uuid import UUID
 
@@ -52,6 +56,7 @@ _LONG_WALK: Final = 64
 """If a loop follows a list in which more values than this are left, we do not search for other lists."""
 _KEY_PARTS: Final = (str, int, UUID, date, Enum)
 _COLLECTIONS: Final = (list, tuple, set, frozenset, dict, deque)
+_LISTS: Final = (list, tuple, set, frozenset, deque, range)
 
 Variables: TypeAlias = Callable[[], Iterable[tuple[Hashable, Any]]]
 """Returns the local variables of the method, each after a name."""
@@ -193,7 +198,7 @@ class Columns:
             if not issubclass(type(value), _COLLECTIONS):
                 continue
             # A collection is added again only if its length has changed.
-            version = id(value), len(value)
+            version = id(value), _builtin_base(type(value)).__len__(value)
             if version not in self._added:
                 self._added.add(version)
                 with suppress(RuntimeError):  # Another thread may change it.
@@ -291,19 +296,38 @@ def _take_apart(value: Any, parts: _Groups, argument: int | None) -> None:
     """
     kind: Any = type(value)
     if issubclass(kind, dict):
-        parts[argument, "key"] += islice(value, COLUMN_MAX)
-        parts[argument, "value"] += islice(value.values(), COLUMN_MAX)
+        _fill(parts[argument, "key"], dict.keys(value))
+        _fill(parts[argument, "value"], dict.values(value))
     elif issubclass(kind, tuple) and argument is None and len(value) <= _RECORD_PARTS_MAX:
         for position, part in enumerate(value):
             parts[argument, position].append(part)
-    elif issubclass(kind, (list, tuple, set, frozenset, deque, range)):
-        items = parts[argument, "item"]
-        if len(items) < COLUMN_MAX:
-            items += islice(value, COLUMN_MAX)
+    elif issubclass(kind, _LISTS):
+        _fill(parts[argument, "item"], _builtin_base(kind).__iter__(value))
     else:
-        for name in field_names(kind) or ():
-            with ignore_errors:
-                parts[argument, name].append(getattr(value, name))
+        for name, slot in _fields_with_slots(kind):
+            try:
+                field = slot.__get__(value) if slot else object.__getattribute__(value, "__dict__")[name]
+            except AttributeError, KeyError:
+                continue  # The field is not set, or its class would load or compute it.
+            parts[argument, name].append(field)
+
+
+def _fill(group: list[Any], values: Iterable[Any]) -> None:
+    """Add values until the group is full, so that a hundred long lists in a list cost no more than one."""
+    group += islice(values, COLUMN_MAX - len(group))
+
+
+@lru_cache(maxsize=1024)
+def _builtin_base(kind: type) -> Any:
+    """The built-in collection that a class is, or derives from."""
+    return next(base for base in (dict, *_LISTS) if issubclass(kind, base))
+
+
+@lru_cache(maxsize=1024)
+def _fields_with_slots(kind: Any) -> list[tuple[str, MemberDescriptorType | None]]:
+    """The names of a record's fields, each with its slot, or with None if its place is the record's `__dict__`."""
+    attributes = {name: getattr_static(kind, name, None) for name in field_names(kind) or ()}
+    return [(name, slot if type(slot) is MemberDescriptorType else None) for name, slot in attributes.items()]
 
 
 def _keys_since(rows: dict[str, Any], earlier: int) -> list[str]:

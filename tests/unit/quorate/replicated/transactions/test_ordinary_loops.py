@@ -2,6 +2,8 @@
 
 import asyncio
 import weakref
+from collections import defaultdict
+from dataclasses import dataclass
 from itertools import count
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -81,6 +83,38 @@ def test_a_block_with_unique_values_leaves_the_proxies_of_its_callers_alone(ledg
     nested = [dead, (dead,)]
     assert add_in_capitals(ledger, [Entry(f"proxy {number}", 0) for number in range(3)]) == 3
     assert nested[0] is dead
+
+
+def test_a_block_with_unique_values_loads_nothing_for_the_objects_of_its_callers(ledger):
+    loads = []
+
+    @dataclass(init=False)
+    class Expired:
+        name: str = property(lambda self: loads.append("field"))
+
+    class LazyList(list):
+        def __len__(self):
+            loads.append("length")
+            return 0
+
+        def __iter__(self):
+            loads.append("items")
+            return iter(())
+
+    class LazyDict(dict):
+        __iter__ = values = LazyList.__iter__
+
+    held = LazyList([Expired(), LazyDict(name="lazy")])
+    assert add_in_capitals(ledger, [Entry(f"beside lazy {number}", 0) for number in range(3)]) == 3
+    assert loads == []
+    del held
+
+
+def test_many_long_dicts_in_a_list_are_searched_no_further_than_one():
+    parts = defaultdict(list)
+    for _ in range(10):
+        columns._take_apart(dict.fromkeys(range(columns.COLUMN_MAX - 1)), parts, argument=None)
+    assert [len(values) for values in parts.values()] == [columns.COLUMN_MAX] * 2
 
 
 def test_a_short_block_with_unique_values_does_not_search_a_long_list_of_its_caller(ledger, monkeypatch):

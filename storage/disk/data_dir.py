@@ -286,16 +286,18 @@ class DataDir:
     def _make_files(self) -> None:
         """Create the databases that are missing, by the rules at the top of this module."""
         raft, serf = self.path / RAFT_DB, self.path / SERF_DB
-        if (self.path / _ANEW_FILE).exists():
+        # `Path.exists` would take any error for absence, and we would then replace a file that the disk still has.
+        present = {path.name for path in self.path.iterdir()}
+        if _ANEW_FILE in present:
             begin_anew(self.path)
-        elif not serf.exists():
-            if not raft.exists():
+        elif SERF_DB not in present:
+            if RAFT_DB not in present:
                 RaftDb.create(raft, secrets.token_hex(ID_BYTES))
             opened = self.open_raft()
             if not opened.is_fresh:
                 raise CorruptFile(serf, "it is missing, and raft.db shows that this server has been part of a cluster")
             SerfDb.create(serf, opened.server_id)
-        elif not raft.exists():
+        elif RAFT_DB not in present:
             me = self.open_serf().me
             if me.cluster_id:
                 raise CorruptFile(

@@ -185,6 +185,15 @@ class TestMissingFiles:
         with pytest.raises(CorruptFile, match=r"serf\.db is corrupt: it is missing"):
             DataDir.open(tmp_path)
 
+    def test_files_that_cannot_be_reached_are_not_replaced(self, tmp_path: Path) -> None:
+        files = tmp_path / "raft.db", tmp_path / "serf.db"
+        for file in files:
+            file.symlink_to(tmp_path / "unmounted" / file.name)
+
+        with pytest.raises(StorageError, match=r"raft\.db"):
+            DataDir.open(tmp_path)
+        assert all(file.is_symlink() for file in files)
+
     def test_an_interrupted_first_start_is_finished(self, tmp_path: Path) -> None:
         RaftDb.create(tmp_path / "raft.db", "server-1")
         (tmp_path / "serf.db.new").write_bytes(b"half of it")

@@ -148,6 +148,8 @@ def _access(
         raise click.UsageError(f"you gave certificates for the {side}, so its URLs must begin with https://")
     try:
         tls = ssl.create_default_context(cafile=cacert)
+        # etcdctl accepts the authority that a plain `openssl req -x509` makes, although it declares no key usage.
+        tls.verify_flags &= ~ssl.VERIFY_X509_STRICT
         if cert:
             tls.load_cert_chain(cert, key)
     except OSError as error:

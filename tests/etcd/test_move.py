@@ -339,6 +339,21 @@ def test_an_etcd_with_users_and_tls(tmp_path, quorate):
     assert keys(quorate) == before
 
 
+def test_an_etcd_whose_authority_declares_no_key_usage(tmp_path, quorate):
+    """The certificate must still come from the given authority."""
+    url, make = f"https://127.0.0.1:{free_ports(1)}", "openssl req -x509 -newkey rsa:2048 -nodes"
+    signed = "-CA ca.pem -CAkey ca.key -addext basicConstraints=CA:FALSE -addext subjectAltName=IP:127.0.0.1"
+    for name, options in ("ca", ""), ("other", ""), ("etcd", signed):
+        line = f"{make} -subj /CN={name} -out {name}.pem -keyout {name}.key {options}"
+        subprocess.run(line.split(), cwd=tmp_path, check=True, capture_output=True)
+    tls = "--cert-file", str(tmp_path / "etcd.pem"), "--key-file", str(tmp_path / "etcd.key")
+    with real_etcd(tmp_path / "etcd", *tls, also_at=url) as etcd:
+        fill(etcd)
+        assert "--source-cacert" in run("move", url, quorate, "--source-cacert", str(tmp_path / "other.pem")).error
+        moved(url, quorate, "--source-cacert", str(tmp_path / "ca.pem"))
+        assert keys(quorate) == keys(etcd)
+
+
 @pytest.mark.long
 def test_quorate_with_tokens(tmp_path, etcd, cluster):
     """A token for some keys is not enough."""

@@ -49,7 +49,7 @@ from quorate.django.transactions import open_transaction
 from quorate.django.values import plain_json
 from quorate.internals import method_counts_of
 from quorate.replicated.calls.statistics import names_of
-from quorate.replicated.methods import is_method_running
+from quorate.replicated.method_runs import is_method_running
 from quorate.replicated.workers.failures import UNLIMITED, causes_of, is_from_exit
 from quorate.replicated.workers.jobs import outside_time_limit
 from quorate.replicated.workers.stops import is_exiting

@@ -32,7 +32,7 @@ from quorate.replicated.calls.early_builds import class_prefix
 from quorate.replicated.calls.fence import current_guard
 from quorate.replicated.classes import Replicated, backend_of
 from quorate.replicated.encoding.layout import instance_of, path_segment
-from quorate.replicated.methods import is_method_running
+from quorate.replicated.method_runs import is_method_running
 from quorate.replicated.transactions.transaction import Transaction, prefix_end
 from quorate.sync_client import AnyClient
 from storage.kv.messages import etcd_protocol as etcd

@@ -29,7 +29,7 @@ from quorate.replicated.calls.client_loop import is_on_loop, wait_for
 from quorate.replicated.calls.fence import current_guard
 from quorate.replicated.following.listener_starts import note_start
 from quorate.replicated.following.topic_feed import RETRY_S, Message, MessagePage, TopicFeed, feed_of
-from quorate.replicated.methods import is_method_running
+from quorate.replicated.method_runs import is_method_running
 from quorate.replicated.topics import Topic, TopicReference
 from quorate.sync_client import run_at_once
 from quorate.watch import is_transient

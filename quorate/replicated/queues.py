@@ -1,14 +1,19 @@
-"""`Queue`, as a method sees it, and as a handle names it for `consume`.
+"""`Queue`, as a method sees it, and `QueueReference`, by which a handle names a queue for `consume`.
 
-The *ready* items are under the queue's prefix. An appended item has a provisional *stored key*, and the store chooses
-the real one at the commit. So `append` reads nothing, and appends never conflict. Delayed, claimed and failed items are
-under other prefixes, which `state_prefix` gives.
+Each *ready* item is a row under the queue's prefix, and the order of their *stored keys* is the order of the queue. If
+`append` chose the next stored key, any two appends would conflict. So it gives the item a provisional key, and the
+store chooses the real one at the commit. Delayed, claimed and failed items are under other prefixes (`state_prefix`).
 
-Most of the complexity here is for a *job key*, as in `append(mail, key="ann")`, with which a new job replaces a waiting
-one. `_append_keyed` explains how the store is asked to do that, and `_shown_at` what a method sees until then.
+An item may also have a *job key*, as in `append(mail, key="ann")`, and then replaces the waiting job with that key.
+That needs no read either:
 
-Each run of a method has its own transaction, but the runs of a *batch* share one commit. So a run also sees the jobs
-that the earlier runs of its batch have added.
+1. The job key becomes a digest, the *tag*, with which the job's stored key ends.
+2. Each tag has a *locator*, a key in the store that holds the stored key of its waiting job. `_append_keyed` writes the
+   locator, and so asks the store to replace that job at the commit.
+3. Until then, a scan finds both the old job and the new one. `_shown_at` hides that from the method.
+
+The runs of a *batch* share one commit, so steps 2 and 3 also cover the jobs that its earlier runs have added. If you
+are not interested in job keys, skip the class's last section, and whatever depends on `pending.locators`.
 """
 
 import secrets
@@ -43,7 +48,7 @@ _numbers: Final = count()
 
 
 class _JobKeys(KeyCodec):
-    """Turns a job key into the end of its locator (see `_append_keyed`), so that `cancel` can prefetch locators."""
+    """Turns a job key into the end of its locator, so that `cancel` can prefetch locators."""
 
     def encode(self, key: Any) -> str:
         """The digest with which the key's locator ends."""
@@ -122,39 +127,6 @@ class Queue[V](Container):  # noqa: PLW1641 - unhashable, like a list
         else:
             self._rows.append(self._key, self._codec, item)
 
-    def _new_delayed_key(self) -> str:
-        """A unique stored key for a delayed item. The item gets an expiry, at which the store moves it to the queue."""
-        # Items that are due together join the queue in the order of their stored keys, so the number comes first. The
-        # random part tells the items of different processes apart.
-        return f"{state_prefix(self._key, 'delayed')}{next(_numbers):016x}{secrets.token_hex(8)}/"
-
-    def _append_keyed(self, item: V, delay_ms: int, tag: str) -> None:
-        """Append a job in place of the waiting one with the same job key. tag: the digest of that key.
-
-        Each tag has a *locator*, a key in the store that holds the stored key of the waiting job. Only the store can
-        update it, because only the store knows the real stored keys. So we write our provisional key there, and
-        `note_locator` turns that write into a request to replace the stored job at the commit. That needs no read.
-
-        But we ourselves have to replace a job that this batch has added. `added_job` gives its stored key, or "".
-        """
-        rows, locator = self._rows, locator_key(self._key, tag)
-        transaction = rows.before_write(self._codec.label)
-        added, is_delayed = transaction.added_job(locator), delay_ms > 0
-        # The new item takes over the added job's stored key, and so its place, unless that job was removed again. Ready
-        # and delayed jobs have different prefixes, so both jobs must also be of the same kind.
-        if added and rows.has(added) and added.startswith(self._key) == (not is_delayed):
-            job = added
-        else:
-            if added:
-                rows.delete(added, self._codec)
-            # `append` only reserves a provisional key, with a placeholder as its value. `put_new` gives it the item.
-            job = self._new_delayed_key() + tag if is_delayed else transaction.append(self._key, b"null", tag)
-        transaction.note_locator(locator)
-        transaction.put(locator, job.encode())
-        rows.put_new(job, self._codec, item)
-        if is_delayed:
-            transaction.expire(job, delay_ms)
-
     def cancel(self, key: str) -> bool:
         """Remove the waiting job with this key, and return whether there was one.
 
@@ -167,37 +139,11 @@ class Queue[V](Container):  # noqa: PLW1641 - unhashable, like a list
         tag = checked_tag(key, f"the key of {self._codec.label}.cancel")
         locator = locator_key(self._key, tag)
         self._fetch_ahead(key, locator)
-        if job := self._waiting_job(locator):
-            self._rows.delete(job, self._codec)
-        return bool(job)
-
-    def _fetch_ahead(self, job_key: str, locator: str) -> None:
-        """Read a locator, and have the same fetches bring what a loop over `cancel` will probably need next.
-
-        Such a loop then needs two fetches for many job keys: one for their locators, and one for the ready jobs.
-        """
-        rows = self._rows
-        transaction = rows.reader()
-        # A source without `speculation`, such as a store in memory, does no prefetching.
-        if transaction.speculation is None or transaction.added_job(locator):
-            return
-        if rows.lacks(locator):
-            # Prefetching predicts the keys of tables, so we describe the locators as a table with job keys as its keys.
-            locators = RowOrigin(prefix=locator_key(self._key, ""), keys=_JOB_KEYS, codec=self._codec)
-            rows.prefetch().expect_beside(job_key, locators)  # The next fetch also brings the likely next locators.
-        transaction.get(locator)
-        # If this locator's job needs a fetch, that one also brings the jobs of those other locators.
-        rows.prefetch().expect_jobs(locator)
-
-    def _waiting_job(self, locator: str) -> str:
-        """The stored key of the waiting job with this locator, or "" if there is none.
-
-        If this batch has added a job, only that one counts, even if it has been removed again.
-        """
-        transaction = self._rows.reader()
-        if job := transaction.added_job(locator):
-            return job if self._rows.has(job) else ""
-        return transaction.stored_job(locator)
+        job = self._waiting_job(locator)
+        if job is None:
+            return False
+        self._rows.delete(job, self._codec)
+        return True
 
     def peek(self) -> V | None:
         """Return the oldest item without removing it, or None if the queue is empty."""
@@ -217,27 +163,6 @@ class Queue[V](Container):  # noqa: PLW1641 - unhashable, like a list
         """
         return results(self._failed())
 
-    def _failed(self) -> Iterator[FailedItem[V]]:
-        rows, prefix = self._rows, state_prefix(self._key, "failed")
-        errors = state_prefix(self._key, "errors")
-        # The items and their reasons are in two ranges with the same order of ids, so the scans advance together. An
-        # item may lack its reason. When the reasons run out, `reason_key` becomes a key after all of them.
-        # `flushed` is like `reader`, but first tells the transaction of the assigned rows, so that scans see them.
-        transaction, reasons = rows.flushed(), rows.flushed().scan(errors, prefix_end(errors))
-        reason_key, reason = "", b""
-        for stored, raw in transaction.scan(prefix, prefix_end(prefix)):
-            item_id = stored[len(prefix) :]
-            while reason_key < errors + item_id:
-                reason_key, reason = next(reasons, (prefix_end(errors), b""))
-            failure = DeadLetterReason.of(reason if reason_key == errors + item_id else None)
-            item = None
-            with suppress(TypeError):
-                item = self._codec.decode(raw, stored)
-            # If the method stores this item elsewhere, the fields that this release does not know must go along.
-            rows.note_decoded(item, self._codec.from_stored(raw))
-            yield FailedItem(item_id, item, failure.error, failure.attempts)
-            rows.reader()  # This raises if the loop goes on after its method has returned.
-
     def resend(self, item_id: str) -> None:
         """Move a failed item to the end of the queue, and reset its attempt count.
 
@@ -253,7 +178,7 @@ class Queue[V](Container):  # noqa: PLW1641 - unhashable, like a list
             transaction.append(self._key, raw)
             return
         locator = locator_key(self._key, tag)
-        if not self._waiting_job(locator):
+        if self._waiting_job(locator) is None:
             job = transaction.append(self._key, raw, tag)
             transaction.put(locator, job.encode())  # `_take_failed` has called `note_locator` for it.
 
@@ -263,25 +188,6 @@ class Queue[V](Container):  # noqa: PLW1641 - unhashable, like a list
         Raises KeyError if no failed item has this id.
         """
         self._take_failed(item_id)
-
-    def _take_failed(self, item_id: str) -> bytes:
-        """Delete a failed item and its reason, and return its stored value."""
-        if not isinstance(item_id, str):
-            raise TypeError(
-                f"a failed item of {self._codec.label} must be identified by its id, not by {item_id!r:.80}"
-            )
-        stored = state_prefix(self._key, "failed") + item_id
-        if (raw := self._rows.before_write(self._codec.label).get(stored)) is None:
-            raise KeyError(item_id)
-        transaction = self._rows.writer(self._codec.label)
-        transaction.delete(stored)
-        transaction.delete(state_prefix(self._key, "errors") + item_id)
-        if locator := locator_key_of(stored):
-            # `resend` needs this note before it writes the locator. `drop` needs it to show the store that we know of
-            # job keys. Earlier releases did not, and lost the key when they resent a job. So without the note, the
-            # store refuses to delete such a job and append to its queue in one commit, as `drop` and `append` may do.
-            transaction.note_locator(locator)
-        return raw
 
     def __delitem__(self, index: int) -> None:
         """Remove an item without decoding it, so also one that does not fit the type.  The oldest has the index 0."""
@@ -319,6 +225,8 @@ class Queue[V](Container):  # noqa: PLW1641 - unhashable, like a list
             return True
         return False
 
+    # --- ready and delayed items --------------------------------------------------------------------------------------
+
     def _items(self) -> Iterator[tuple[str, V]]:
         """The ready items as they will be after the commit, each with the stored key of its place."""
         pending, shown = self._rows.reader().pending, set[str]()
@@ -332,7 +240,7 @@ class Queue[V](Container):  # noqa: PLW1641 - unhashable, like a list
                 job = self._shown_at(stored, shown) if pending.locators else stored
                 if job == stored:
                     yield stored, item
-                elif job:
+                elif job is not None:
                     yield stored, self._rows.get(job, self._codec)
         except TypeError as error:
             # An item could not be decoded, so find its index for the advice. If the error had another cause, such as
@@ -352,25 +260,7 @@ class Queue[V](Container):  # noqa: PLW1641 - unhashable, like a list
         places, shown = self._rows.keys(self._key, prefix_end(self._key)), set[str]()
         if not self._rows.reader().pending.locators:
             return places
-        return (stored for stored in places if self._shown_at(stored, shown))
-
-    def _shown_at(self, stored: str, shown: set[str]) -> str:
-        """Return the stored key of the item that the commit will leave at this place, or "" if it will leave none.
-
-        Until the commit, a scan finds both a replaced job and the new one. Say that the queue holds A, with the job key
-        "ann", and then B, and that a method appends C with "ann". A scan finds A, B and C, but the commit will leave C
-        and B. So we show C at A's *place*, which is A's stored key, and nothing at C's own place.
-
-        shown: the new jobs that the loop has already shown, in the places of the jobs that they replace.
-        """
-        job = self._rows.reader().added_job(locator_key_of(stored))
-        if not job:
-            return stored
-        # The place is empty if the new job has already been shown, is delayed, or has been removed again.
-        if job in shown or not (job.startswith(self._key) and self._rows.has(job)):
-            return ""
-        shown.add(job)
-        return job
+        return (stored for stored in places if self._shown_at(stored, shown) is not None)
 
     def _remove(self, stored: str) -> None:
         """Delete the item at a place that `_items` or `_places` has yielded."""
@@ -379,13 +269,136 @@ class Queue[V](Container):  # noqa: PLW1641 - unhashable, like a list
         if not transaction.pending.locators:
             return
         # If this batch has added a job that takes the item's place, that is the one which the method has seen.
-        job = transaction.added_job(locator_key_of(stored))
-        if job:
-            self._rows.delete(job, self._codec)
+        if added := transaction.added_job(locator_key_of(stored)):
+            self._rows.delete(added, self._codec)
 
     def _note_head(self, stored: str) -> None:
         """Note the first stored key that the run sees, by which a watched query tells equal items apart."""
         self._rows.reader().heads.setdefault(self._key, stored)
+
+    def _new_delayed_key(self) -> str:
+        """A unique stored key for a delayed item. The item gets an expiry, at which the store moves it to the queue."""
+        # Items that are due together join the queue in the order of their stored keys, so the number comes first. The
+        # random part tells the items of different processes apart.
+        return f"{state_prefix(self._key, 'delayed')}{next(_numbers):016x}{secrets.token_hex(8)}/"
+
+    # --- failed items -------------------------------------------------------------------------------------------------
+
+    def _failed(self) -> Iterator[FailedItem[V]]:
+        rows, prefix = self._rows, state_prefix(self._key, "failed")
+        errors = state_prefix(self._key, "errors")
+        # The items and their reasons are in two ranges with the same order of ids, so the scans advance together. An
+        # item may lack its reason. When the reasons run out, `reason_key` becomes a key after all of them.
+        # `flushed` is like `reader`, but first tells the transaction of the assigned rows, so that scans see them.
+        transaction, reasons = rows.flushed(), rows.flushed().scan(errors, prefix_end(errors))
+        reason_key, reason = "", b""
+        for stored, raw in transaction.scan(prefix, prefix_end(prefix)):
+            item_id = stored[len(prefix) :]
+            while reason_key < errors + item_id:
+                reason_key, reason = next(reasons, (prefix_end(errors), b""))
+            failure = DeadLetterReason.of(reason if reason_key == errors + item_id else None)
+            item = None
+            with suppress(TypeError):
+                item = self._codec.decode(raw, stored)
+            # If the method stores this item elsewhere, the fields that this release does not know must go along.
+            rows.note_decoded(item, self._codec.from_stored(raw))
+            yield FailedItem(item_id, item, failure.error, failure.attempts)
+            rows.reader()  # This raises if the loop goes on after its method has returned.
+
+    def _take_failed(self, item_id: str) -> bytes:
+        """Delete a failed item and its reason, and return its stored value."""
+        if not isinstance(item_id, str):
+            raise TypeError(
+                f"a failed item of {self._codec.label} must be identified by its id, not by {item_id!r:.80}"
+            )
+        stored = state_prefix(self._key, "failed") + item_id
+        if (raw := self._rows.before_write(self._codec.label).get(stored)) is None:
+            raise KeyError(item_id)
+        transaction = self._rows.writer(self._codec.label)
+        transaction.delete(stored)
+        transaction.delete(state_prefix(self._key, "errors") + item_id)
+        if locator := locator_key_of(stored):
+            # `resend` needs this note before it writes the locator. `drop` needs it to show the store that we know of
+            # job keys. Earlier releases did not, and lost the key when they resent a job. So without the note, the
+            # store refuses to delete such a job and append to its queue in one commit, as `drop` and `append` may do.
+            transaction.note_locator(locator)
+        return raw
+
+    # --- jobs with a key ----------------------------------------------------------------------------------------------
+
+    def _append_keyed(self, item: V, delay_ms: int, tag: str) -> None:
+        """Append a job in place of the waiting one with the same job key. tag: the digest of that key.
+
+        Only the store can update the locator, because only the store knows the real stored keys. So we write our
+        provisional key there, and `note_locator` turns that write into a request to replace the stored job at the
+        commit. But we ourselves have to replace a job that this batch has added, whose stored key `added_job` gives.
+        """
+        rows, locator = self._rows, locator_key(self._key, tag)
+        transaction = rows.before_write(self._codec.label)
+        added, is_delayed = transaction.added_job(locator), delay_ms > 0
+        # The new item takes over the added job's stored key, and so its place, unless that job was removed again. Ready
+        # and delayed jobs have different prefixes, so both jobs must also be of the same kind.
+        if added and rows.has(added) and added.startswith(self._key) == (not is_delayed):
+            job = added
+        else:
+            if added:
+                rows.delete(added, self._codec)
+            # `append` only reserves a provisional key, with a placeholder as its value. `put_new` gives it the item.
+            job = self._new_delayed_key() + tag if is_delayed else transaction.append(self._key, b"null", tag)
+        transaction.note_locator(locator)
+        transaction.put(locator, job.encode())
+        rows.put_new(job, self._codec, item)
+        if is_delayed:
+            transaction.expire(job, delay_ms)
+
+    def _waiting_job(self, locator: str) -> str | None:
+        """The stored key of the waiting job with this locator, or None if there is none.
+
+        If this batch has added a job, only that one counts, even if it has been removed again.
+        """
+        transaction = self._rows.reader()
+        if added := transaction.added_job(locator):
+            return added if self._rows.has(added) else None
+        return transaction.stored_job(locator) or None
+
+    def _shown_at(self, stored: str, shown: set[str]) -> str | None:
+        """Return the stored key of the item that the commit will leave at this place, or None if it leaves none.
+
+        Until the commit, a scan finds both a replaced job and the new one. Say that the queue holds A, with the job key
+        "ann", and then B, and that a method appends C with "ann". A scan finds A, B and C, but the commit will leave C
+        and B. So we show C at A's *place*, which is A's stored key, and nothing at C's own place.
+
+        shown: the new jobs that the loop has already shown, in the places of the jobs that they replace.
+        """
+        added = self._rows.reader().added_job(locator_key_of(stored))
+        if not added:  # The item has no job key, or the batch has added no job with that key.
+            return stored
+        if added in shown:
+            return None
+        if not added.startswith(self._key):  # The new job is delayed.
+            return None
+        if not self._rows.has(added):  # It has been removed again.
+            return None
+        shown.add(added)
+        return added
+
+    def _fetch_ahead(self, job_key: str, locator: str) -> None:
+        """Read a locator, and have the same fetches bring what a loop over `cancel` will probably need next.
+
+        Such a loop then needs two fetches for many job keys: one for their locators, and one for the ready jobs.
+        """
+        rows = self._rows
+        transaction = rows.reader()
+        # A source without `speculation`, such as a store in memory, does no prefetching.
+        if transaction.speculation is None or transaction.added_job(locator):
+            return
+        if rows.lacks(locator):
+            # Prefetching predicts the keys of tables, so we describe the locators as a table with job keys as its keys.
+            locators = RowOrigin(prefix=locator_key(self._key, ""), keys=_JOB_KEYS, codec=self._codec)
+            rows.prefetch().expect_beside(job_key, locators)  # The next fetch also brings the likely next locators.
+        transaction.get(locator)
+        # If this locator's job needs a fetch, that one also brings the jobs of those other locators.
+        rows.prefetch().expect_jobs(locator)
 
 
 class QueueReference(Queue[Any]):

@@ -7,7 +7,9 @@ what it will read next. So a report runs the function on many instances side by 
 2. A run that lacks a row adds that request to the working set's `missed`, and is stopped by `Restart`.
 3. One fetch brings what all runs have missed, and the stopped runs begin again in the next round.
 
-So the number of requests follows the steps of the function, and not the number of instances.
+So the number of requests follows the steps of the function, and not the number of instances. For example,
+`lambda shop: shop.prices[shop.best_seller]` needs two fetches for 100 shops: one for each shop's `best_seller`, and one
+for those prices.
 
 To the backend, the whole report is one run of one query. That run needs a thread that can wait for each fetch, and a
 working set that it shares with no other call. Only a *long call* has both, which is a call that has been taken out of
@@ -27,7 +29,8 @@ from quorate.replicated.calls.early_builds import class_prefix
 from quorate.replicated.classes import Replicated, backend_of, unprepared
 from quorate.replicated.functions import FunctionMethod
 from quorate.replicated.instances import check_listing, names_in
-from quorate.replicated.methods import BoundMethod, unchecked_run
+from quorate.replicated.method_runs import unchecked_run
+from quorate.replicated.methods import BoundMethod
 from quorate.replicated.transactions.read_requests import is_long_scan
 from quorate.replicated.transactions.speculation import Speculation
 from quorate.replicated.transactions.transaction import Restart, Transaction
@@ -131,21 +134,22 @@ class _Report[S: Replicated, R]:
         return run_checked(self._method.label, self._function, self._shared, self._changed, run)
 
     def _run(self, transaction: Transaction) -> dict[str, R]:
-        """The report as one run of a query. It takes the instances in groups, with as many as a fetch has ranges."""
-        # A transaction reads from one of these:
-        # - A long call's working set. That has `on_miss`, the function by which a run waits for its rows.
-        # - An ordinary batch's working set. That has `on_miss` only if the server is on this host (`is_near`).
-        # - The fast path for a query with one fetch. That has no working set, and sets `keeps_pages`.
-        # - A store in memory, which has no working set either.
+        """The report as one run of a query."""
         working_set = transaction.speculation.working_set if transaction.speculation else None
-        is_long_call = working_set is not None and working_set.on_miss is not None and not working_set.is_near
-        is_in_memory = working_set is None and not transaction.keeps_pages
-        if not (is_long_call or is_in_memory):
+        if not _may_run_here(transaction, working_set):
             raise NeedsThread
         names = names_in(class_prefix(self.backend.prefix), transaction) if self._names is None else self._names
         if working_set is None:
             # A store in memory needs no fetches, so each instance simply runs once, in a new transaction on that store.
             return {name: self._run_one(self._handle(name), name, transaction.beside()) for name in names}
+        results = self._run_in_groups(names, working_set)
+        # If the store was restored since the class was checked against it, this has the report repeated after a new
+        # check.
+        self.backend.schema.confirm_check(transaction, joined=None)
+        return results
+
+    def _run_in_groups(self, names: list[str], working_set: WorkingSet) -> dict[str, R]:
+        """Take as many instances at a time as one fetch can have ranges. The results are in the order of `names`."""
         # A lookup normally has the servers build an index that they lack. This makes it scan a small table instead, or
         # else the report would define an index in each of many tiny instances.
         working_set.spares_small_tables = True
@@ -153,9 +157,6 @@ class _Report[S: Replicated, R]:
         for first in range(0, len(names), RANGES_MAX):
             results |= self._run_side_by_side(names[first : first + RANGES_MAX], working_set)
             working_set.drop_answers()  # A report over all instances may read more than fits into memory.
-        # If the store was restored since the class was checked against it, this has the report repeated after a new
-        # check.
-        self.backend.schema.confirm_check(transaction, joined=None)
         return {name: results[name] for name in names}
 
     def _run_side_by_side(self, names: list[str], working_set: WorkingSet) -> dict[str, R]:
@@ -207,6 +208,18 @@ class _Report[S: Replicated, R]:
         except Exception as error:
             error.add_note(f"query_instances was at the instance {shortened(name)}")
             raise
+
+
+def _may_run_here(transaction: Transaction, working_set: WorkingSet | None) -> bool:
+    """Whether this is the run of a long call, or a run on a store in memory. Any other has to become a long call."""
+    if working_set is None:
+        # Only a store in memory and the fast path for a query with one fetch have no working set.
+        is_fast_path = transaction.keeps_pages
+        return not is_fast_path
+    # `on_miss` is the function by which a run waits for its rows. A *direct* call, which is a blocking call with a
+    # server on its host, has that too, but its fetches count towards its timeout.
+    is_direct = working_set.is_near
+    return working_set.on_miss is not None and not is_direct
 
 
 def _transaction_on(working_set: WorkingSet) -> Transaction:

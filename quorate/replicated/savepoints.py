@@ -4,7 +4,7 @@ A savepoint makes no request, because a command's changes stay in this process u
 `Rows`, which has the decoded objects and the writes. `Rows.save` records their state when the block begins, and
 `Rows.roll_back` returns to that state if the block raises.
 
-methods.py puts the same `Savepoint` around a command that another command calls, if the caller could catch its
+method_runs.py puts the same `Savepoint` around a command that another command calls, if the caller could catch its
 exception.
 """
 

@@ -6,7 +6,7 @@ just as `self` does in a command. Each read that lacks its row waits for a fetch
 
 Such an object has the rows in `_quorate_rows`, which is None for a *handle*, the ordinary object from `on`. The context
 variable `RUNNING` has the `self` of the running method or block, so that calls through handles become a part of its
-transaction (methods.py).
+transaction (joined_calls.py).
 
 Unlike a method, a block does not have its thread to itself until it ends: it may be in a generator that pauses, or may
 hand `tx` to another thread. So `_BlockRows` checks at each use that the caller is still inside the block.
@@ -35,7 +35,8 @@ from quorate.replicated.calls.costs import start_meter, stop_meter
 from quorate.replicated.calls.interactive_batch import InteractiveBatch
 from quorate.replicated.classes import Replicated
 from quorate.replicated.functions import MAY_HOLD_KEYS
-from quorate.replicated.methods import RUNNING, is_inside, join
+from quorate.replicated.joined_calls import is_inside, join
+from quorate.replicated.method_runs import RUNNING
 from quorate.replicated.savepoints import savepoint
 from quorate.replicated.tables.rows import Rows
 from quorate.replicated.transactions.method_profile import MethodProfile

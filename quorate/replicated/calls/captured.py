@@ -5,7 +5,7 @@ item. Each run gets its own copy of the arguments that are records or collection
 arguments, and the variables that the function captures. So a `_Snapshot` pickles these objects, and they have changed
 if the bytes differ later. Nothing is unpickled, copied or undone, because a copy would make `plan is FREE` false.
 
-A call follows one of two rules (quorate/replicated/methods.py):
+A call follows one of two rules (quorate/replicated/method_runs.py):
 
 - A blocking call runs once (first_run.py), and `SharedObjects` lets it run again after a conflict only if the objects
   are unchanged. If the command has just had such a conflict, its next calls go straight to a batch, which may repeat

@@ -12,7 +12,7 @@ import pytest
 
 from quorate import Client, SyncClient, Table
 from quorate.replicated.calls import costs
-from quorate.replicated.following import stale
+from quorate.replicated.following import fetching_source
 from quorate.testing import MemoryClient, Servers, count_requests
 from storage.kv.messages import protocol as kv
 from storage.kv.messages.commit_protocol import RANGES_MAX, ROWS_READ_MAX, Fetch
@@ -194,7 +194,7 @@ def test_a_stale_loop_beyond_the_copy_takes_few_requests(monkeypatch):
         return noted
 
     monkeypatch.setattr(Client, "read_stale", noting(Client.read_stale))
-    monkeypatch.setattr(stale, "read_nearest", noting(stale.read_nearest))
+    monkeypatch.setattr(fetching_source, "read_nearest", noting(fetching_source.read_nearest))
     with Servers(1) as servers, SyncClient(*servers.addresses, timeout_s=60) as client:
         for loop in ("finds", "counts", "second pages", "merge", "nested"):
             blog = Blog.on(client, loop.replace(" ", "-"))

@@ -25,7 +25,7 @@ from quorate import (
     list_instances,
     query,
 )
-from quorate.replicated import many_rows
+from quorate.replicated import change_steps, many_rows
 from quorate.testing import MemoryClient, count_requests
 from tests.support.fake_clients import pretend_open
 from tests.support.pages import programs
@@ -75,7 +75,7 @@ class Renamed(Replicated, name="club", stored_as={"members": "users"}, dropped=[
 @pytest.fixture(autouse=True)
 def at_any_speed(monkeypatch):
     monkeypatch.setattr(many_rows, "_PAUSE_S", 0)
-    monkeypatch.setattr(many_rows, "_BATCH_S", 600)
+    monkeypatch.setattr(change_steps, "_BATCH_S", 600)
 
 
 @pytest.fixture
@@ -138,7 +138,7 @@ async def test_batches_fit_rows_of_any_size(sizes, factor):
 
 
 def test_a_slow_function_gets_short_batches(club, monkeypatch):
-    monkeypatch.setattr(many_rows, "perf_counter", count(1, 100).__next__)
+    monkeypatch.setattr(change_steps, "perf_counter", count(1, 100).__next__)
     seen = [0]
     change_rows(club, Club.users, Club.reward, name="gift", progress=lambda done, _: seen.append(done))
     assert max(after - before for before, after in pairwise(seen)) == 7

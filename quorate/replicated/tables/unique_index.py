@@ -127,11 +127,11 @@ class UniqueRunIndex(RunIndex):
         for _, other, raw in chain(own, run.reads_of(self.stored).holders(run, span)):
             is_alone = False
             self._has_found_holder = True
-            is_own = rows.holds(other) or other in run.writes
+            is_own = rows.keeps(other) or other in run.writes
             if not is_own and self._is_missed(raw, entry):
                 # The class reads another value from that row, so it is no duplicate. We still decode it, because that
                 # logs a warning, and has the commit save the row under its new entry if it may.
-                rows.found(other, self.codec, raw)
+                rows.get_found(other, self.codec, raw)
                 continue
             has_given_it_up = other in together or (is_own and not self._has_now(other, entry))
             if has_given_it_up:

@@ -5,6 +5,8 @@ repeated when its commit loses. Each run has a `Transaction`, which reads from a
 itself. On a cluster the source is the client's `WorkingSet`, and in memory it is a `StoreSource`.
 
 - transaction.py: the reads and writes of one run
+- page_cache.py: the pages that its scans have brought
+- written_keys.py: its written keys in order, for scans and counts
 - index_reads.py: its lookups in an index
 - offsets.py: skips the first rows of a range without fetching them
 - commit_encoding.py: turns finished runs into one command for the servers

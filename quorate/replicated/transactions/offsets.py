@@ -7,8 +7,8 @@ usual ways, so its own writes, the commit's validation and watches need no rules
 For example, with the keys "a" to "z" and `offset=3`, the source's page begins at "d". The run then counts the range
 before "d", which `SplitSource` knows to have three rows, and scans from "d" on.
 
-The *source* is the state that the run reads, such as the rows that a client has fetched. `Transaction.split` wraps it
-in a `SplitSource` at the first offset.
+The *source* is the state that the run reads, such as the rows that a client has fetched. At the first offset,
+`Transaction.split_at_offset` wraps it in a `SplitSource`.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ def skip_rows(
     # skip `margin` fewer. If it then skips too few, as also after deletions, the caller drops the others.
     margin = 0
     while margin < offset:
-        parts = run.split(index, OffsetPage(start, end, reverse, limit, offset - margin))
+        parts = run.split_at_offset(index, OffsetPage(start, end, reverse, limit, offset - margin))
         if parts is None:
             break
         passed, rest = parts

@@ -228,7 +228,7 @@ async def test_rows_under_random_keys_need_no_fetch() -> None:
 
     def extend(tx: Transaction, key: str = "") -> None:
         key = key or uuid4().hex
-        tx.put(key, (tx.replaced([key]).get(key) or b"") + b"!")
+        tx.put(key, (tx.overwritten_values([key]).get(key) or b"") + b"!")
 
     client = Direct()
     await client.run_all(*[extend] * 20)

@@ -81,7 +81,7 @@ class ReplicatedMethod[**P, R]:
                 "instead"
             )
         self.function: Callable[..., R] = function
-        update_wrapper(self, function)
+        update_wrapper(cast("Any", self), function)  # Only the subclasses in methods.py are callable.
         self.profile = MethodProfile()
         """What the method's calls have shown so far, such as the row that it reads first.
 

@@ -6,8 +6,7 @@ check in the client is not enough, and the servers have to check the lock with e
 1. The singleton or the consumer puts a `Fence` into the context variable `FENCE`, before it calls the program's code.
 2. Each call of a replicated object asks `current_guard` for the fence's `Guard`, which is the key of the lock or the
    claim. This already raises LeaseLost if the process knows of the loss.
-3. The call's commit is valid only if the lock's key is unchanged, or the claim's key still exists
-   (`MethodCall.check_guards`).
+3. The call's commit is valid only if the lock's key is unchanged, or the claim's key still exists (guards.py).
 
 Commands are also fenced by each `with client.lock(...)` that they are in. Those locks are in the context variable
 `HOLDS` (quorate/held_locks.py), and `guard_of_command` adds them.

@@ -195,10 +195,11 @@ class Columns:
     def _add_variables(self, variables: Variables) -> None:
         """Add the collections that the method has made, such as `emails = [email.lower() for email in given]`."""
         for name, value in variables():
-            if not issubclass(type(value), _COLLECTIONS):
+            kind: Any = type(value)
+            if not issubclass(kind, _COLLECTIONS):
                 continue
             # A collection is added again only if its length has changed.
-            version = id(value), _builtin_base(type(value)).__len__(value)
+            version = id(value), _builtin_base(kind).__len__(value)
             if version not in self._added:
                 self._added.add(version)
                 with suppress(RuntimeError):  # Another thread may change it.
@@ -318,7 +319,7 @@ def _fill(group: list[Any], values: Iterable[Any]) -> None:
 
 
 @lru_cache(maxsize=1024)
-def _builtin_base(kind: type) -> Any:
+def _builtin_base(kind: Any) -> Any:
     """The built-in collection that a class is, or derives from."""
     return next(base for base in (dict, *_LISTS) if issubclass(kind, base))
 

@@ -35,7 +35,9 @@ from typing import NamedTuple
 from commands.exports.row_check import FieldCheck
 from quorate.replicated.encoding.values import to_json
 from quorate.replicated.schema.default_values import COMPUTED
-from quorate.replicated.schema.diff import Harm, Place, SchemaFinding, compare, declares, paired_places
+from quorate.replicated.schema.diff import compare
+from quorate.replicated.schema.findings import Harm, SchemaFinding
+from quorate.replicated.schema.places import Place, declares, paired_places
 from quorate.replicated.schema.registry import Registry, SchemaVersion, parts_of
 from quorate.replicated.schema.row_predicates import RowPredicate, ShapePredicates, any_row
 from storage.kv.messages.index_entries import IndexDefinition, IndexPart, definition_in, has_none, tree_of

@@ -5,7 +5,8 @@ changes that default to `Role.ADMIN.value`. Its first call goes like this:
 
 1. gate.py holds the call back, and starts one check for the whole client.
 2. class_schema.py describes the class: its shape, its defaults, its validators, and a digest of its source files.
-3. store_check.py fetches the list of earlier releases (registry.py). None has this digest, so this is no restart.
+3. store_check.py fetches the list of earlier releases (registry.py). None has this digest, so this is no restart
+   (registration.py).
 4. compatibility.py compares the class with the second release, and finds a *risk*: the default "user" became "admin",
    which matters if a row lacks `role`.
 5. store_check.py reads the table in all instances, and asks that of each row (row_predicates.py). The row
@@ -19,10 +20,18 @@ of the table (shape_file.py, samples/). That is why it gives the same ids.
 store_check.py makes its requests through store_access.py, and leaves a new unique index to unique_indexes.py.
 readiness.py begins the same check without a call, so that a refused release gets neither requests nor jobs.
 
+The rules of step 4 are in value_rules.py, validator_rules.py, field_rules.py and default_rules.py. Each takes the class
+with its earlier releases (new_release.py), and yields risks (risks.py).
+
 The other files describe or compare one aspect of a class:
 
-- diff.py: the types of two versions, and the findings with their ids
-- defaults_and_enums.py: the defaults and the names of members, which a shape lacks
+- findings.py: what all checks report, and the ids for `accept=`
+- diff.py: compares the shapes of two versions
+- read_check.py: whether one type can read what another has written
+- places.py: pairs the fields of two versions
+- defaults.py: the values of the defaults, which a shape lacks
+- record_defaults.py: finds the defaults in each kind of record
+- generated_values.py: recognises values that come from the clock or from chance
 - default_values.py: compares two defaults, and conceals those that may be secrets
 - validators.py: finds the code that runs when a row is read, and tells whether it has changed
 - source_files.py: the files whose digest tells a restart from a release

@@ -22,11 +22,11 @@ import msgspec
 from quorate.replicated.encoding.shapes import Shape
 from quorate.replicated.encoding.values import to_json
 from quorate.replicated.schema.class_schema import ClassSchema
-from quorate.replicated.schema.compatibility import CompatibilityCheck, SchemaRisk, still_unique
+from quorate.replicated.schema.compatibility import CompatibilityCheck, still_unique
 from quorate.replicated.schema.default_values import SHORT_DIGEST, redacted
-from quorate.replicated.schema.defaults_and_enums import DefaultsAndEnums
-from quorate.replicated.schema.diff import SchemaFinding
-from quorate.replicated.schema.registry import Registry, SchemaVersion
+from quorate.replicated.schema.findings import SchemaFinding
+from quorate.replicated.schema.registry import DefaultsAndEnums, Registry, SchemaVersion
+from quorate.replicated.schema.risks import SchemaRisk
 from quorate.replicated.schema.row_predicates import records_in
 from quorate.replicated.schema.samples.history import SampleHistory, unpack
 from storage.kv.messages.index_entries import IndexPart, tree_of
@@ -137,12 +137,13 @@ def _confirmed(risk: SchemaRisk, samples: Mapping[str, SampleHistory] | None) ->
         # of the samples has found the same harm, and then uses only its id.
         yield risk.finding
         return
-    rows = _rows_of((samples or {}).get(risk.field))
     # A risk with `ask_factory` is about a default too: `confirmed` calls the factory, and gives None if it is harmless.
     is_of_default = risk.finding.is_of_default or risk.ask_factory is not None
-    # `is_shown_by` takes a row's key and its JSON, and says whether the change harms that row. A sample has no key.
-    if is_of_default and risk.is_shown_by and not any(risk.is_shown_by(None, row) for row in rows):
-        return
+    if is_of_default and risk.is_shown_by:
+        rows = _rows_of((samples or {}).get(risk.field))
+        # `is_shown_by` takes a row's key and its JSON, and says whether the change harms that row. A sample has no key.
+        if not any(risk.is_shown_by(None, row) for row in rows):
+            return
     if finding := risk.confirmed():
         yield finding
 

@@ -42,6 +42,7 @@ from quorate.errors import HarmfulChange, StoreFull
 from quorate.internals import finish_before_close, granted_prefixes, spawn, timeout_of
 from quorate.replicated.calls.client_loop import submit
 from quorate.replicated.schema.class_schema import ClassSchema
+from quorate.replicated.schema.registration import register
 from quorate.replicated.schema.store_check import StoreCheck
 from storage.kv.messages.layout import shape_keys
 from storage.kv.state.keyspace import PLAUSIBLE_US
@@ -248,7 +249,7 @@ class SchemaGate:
         if self.is_stored or is_uwsgi_master() or not any(key.startswith(prefix) for key in written):
             return
         with suppress(ClientError):  # The call has committed, so nothing here may make it fail.
-            future = submit(client, partial(self.declared.store, client, self._key))
+            future = submit(client, partial(register, self.declared, client, self._key))
             self.is_stored = True
             future.add_done_callback(self._end_storing)
             finish_before_close(client, future)

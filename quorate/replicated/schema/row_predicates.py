@@ -1,10 +1,10 @@
-"""The questions that the rules of compatibility.py ask of one stored value.
+"""The questions that the rules of a deploy (compatibility.py) ask of one stored value.
 
 If the default of `users.role` has changed, the question is `lacks_field`: only a row without a role reads the default.
 Each predicate takes the row's key and its JSON, and returns True if the change harms the row. The key is the stored
 text after the table's prefix, or None if the value has no such key, as for a plain field.
 
-Some predicates take further arguments first, which compatibility.py binds with `partial`. Those of `RowPredicates`
+Some predicates take further arguments first, which the rules bind with `partial`. Those of `RowPredicates`
 decode a row with the new class and encode it again. They then compare the `stored` JSON with that `read` JSON, which
 shows what the class has made of each value.
 
@@ -31,7 +31,7 @@ from quorate.replicated.encoding.json_trees import canonical
 from quorate.replicated.encoding.missed_rows import missed_rows
 from quorate.replicated.encoding.shapes import Shape, Type
 from quorate.replicated.encoding.values import ValueCodec, to_json
-from quorate.replicated.schema.diff import Place
+from quorate.replicated.schema.places import Place
 from storage.kv.messages.index_entries import tree_of
 from storage.kv.messages.row_keys import SEPARATOR
 

@@ -15,7 +15,7 @@ from types import UnionType
 from typing import Annotated, Any, Union, get_args, get_origin
 
 from quorate.replicated.encoding.index_layout import IndexLayout
-from quorate.replicated.schema.diff import Harm, SchemaFinding
+from quorate.replicated.schema.findings import Harm, SchemaFinding
 
 
 def unenforced_in(table: str, row_type: Any, layouts: Iterable[IndexLayout]) -> Iterator[SchemaFinding]:

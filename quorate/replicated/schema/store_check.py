@@ -22,9 +22,11 @@ from quorate.client import Client
 from quorate.errors import Conflict, StoreFull
 from quorate.internals import granted_prefixes, may_write, plain_store
 from quorate.replicated.schema.class_schema import ClassSchema
-from quorate.replicated.schema.compatibility import CompatibilityCheck, RiskEvidence, SchemaRisk
-from quorate.replicated.schema.diff import SchemaFinding
+from quorate.replicated.schema.compatibility import CompatibilityCheck
+from quorate.replicated.schema.findings import SchemaFinding
+from quorate.replicated.schema.registration import added_to, note_removed_fields, served_as
 from quorate.replicated.schema.registry import Registry, SchemaVersion
+from quorate.replicated.schema.risks import RiskEvidence, SchemaRisk
 from quorate.replicated.schema.store_access import PAGE_ROWS, StoreAccess, batches
 from quorate.replicated.schema.unique_indexes import UniqueIndexes
 from quorate.replicated.transactions.transaction import prefix_end
@@ -82,7 +84,7 @@ class StoreCheck:
         """Whether `run` would surely pass. This writes nothing and reads no rows, so False means only "not sure"."""
         registry = _registry_in(await self._read_registries())
         # There is no release to compare with, or this very release has served before.
-        if not registry.entries or self._declared.served_as(registry):
+        if not registry.entries or served_as(self._declared, registry):
             return True
         check = CompatibilityCheck(self._declared, registry)
         if check.risks(self._declared.accepted):
@@ -104,7 +106,7 @@ class StoreCheck:
         registry = await self._check_and_record(is_starting=is_starting)
         # A record that replaces another keeps the stored fields that the class does not know, because they may be a
         # newer release's. This tells the codecs which of those fields were removed instead, and must not be kept.
-        declared.note_removed_fields(registry)
+        note_removed_fields(declared, registry)
         # A unique value that Quorate does not keep unique passes if it is not new, but each start warns of it.
         if is_starting and not self._store.is_stale:
             for finding in declared.unenforced:
@@ -117,7 +119,7 @@ class StoreCheck:
         while True:
             lists = await self._read_registries()
             registry = _registry_in(lists)
-            has_served = declared.served_as(registry) is not None
+            has_served = served_as(declared, registry) is not None
             has_read_rows = False
             if not has_served:
                 has_read_rows = await self._check_new_release(registry)
@@ -135,7 +137,7 @@ class StoreCheck:
 
     async def _record(self, value: bytes, revision: int, *, is_starting: bool) -> None:
         """Record the release in the list `value`. Raises Conflict if that list has changed since `revision`."""
-        updated = self._declared.added_to(value, is_starting=is_starting)
+        updated = added_to(self._declared, value, is_starting=is_starting)
         if updated:
             with suppress(StoreFull, Refused):  # The class may serve all the same. The next start checks it again.
                 await plain_store(self._client).put(self._registry_keys[0], updated, revision=revision)

@@ -23,16 +23,12 @@ from quorate.replicated.calls.early_builds import add_rules, becomes_ready, clas
 from quorate.replicated.calls.links import IndexUnready
 from quorate.replicated.schema.class_schema import ClassSchema, DeclaredIndex
 from quorate.replicated.schema.compatibility import still_unique
-from quorate.replicated.schema.diff import SchemaFinding
+from quorate.replicated.schema.findings import SchemaFinding
 from quorate.replicated.schema.registry import SchemaVersion
 from quorate.replicated.schema.store_access import INDEXES_AT_ONCE, StoreAccess, ascending, batches
 from quorate.replicated.transactions.index_reads import StoredIndex, stored_index
 from quorate.replicated.transactions.transaction import prefix_end
-from storage.kv.messages.commit_protocol import (
-    ROWS_READ_MAX,
-    DuplicateFetch,
-    Fetch,
-)
+from storage.kv.messages.commit_protocol import ROWS_READ_MAX, DuplicateFetch, Fetch
 from storage.kv.messages.index_entries import definition_in
 from storage.kv.messages.layout import RULES, UNIQUE_FLAG, is_rule
 

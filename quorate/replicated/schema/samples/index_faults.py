@@ -16,10 +16,9 @@ from typing import Any, Final
 
 from quorate.replicated.encoding.index_layout import IndexLayout
 from quorate.replicated.encoding.values import ValueCodec, to_json
-from quorate.replicated.schema.diff import Harm, SchemaFinding
+from quorate.replicated.schema.findings import Harm, SchemaFinding
 from quorate.replicated.schema.samples.history import Sample
-from quorate.replicated.schema.samples.meanings import VARIES
-from quorate.replicated.schema.samples.spelling import shown
+from quorate.replicated.schema.samples.meanings import VARIES, shown
 from quorate.replicated.schema.samples.trees import ABSENT, TreePlace, get
 
 _REINDEX: Final = "save all rows again with change_rows before you rely on the index"

@@ -5,8 +5,8 @@ row. But defaults are filled in, and a member of an enum has its name beside its
 mean `{"role": "<ADMIN: 2>", "plan": "free"}`. We read a record's attributes ourselves, because its serializers could
 hide a change in those values.
 
-`meaning_of` makes a meaning, and `is_same` compares a saved value with a new one. The last two functions tell a
-constant default from one that the next run would not see again.
+`meaning_of` makes a meaning, `shown` spells one in a finding, and `is_same` compares a saved value with a new one. The
+last two functions tell a constant default from one that the next run would not see again.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ from typing import Any, Final, cast, get_args
 import msgspec
 
 from quorate.replicated.encoding.values import field_names, nested, to_json
-from quorate.replicated.schema.defaults_and_enums import RANDOM_ID, is_near_today
-from quorate.replicated.schema.samples.trees import text_of
+from quorate.replicated.schema.generated_values import RANDOM_ID, is_near_today
+from quorate.replicated.schema.samples.trees import ABSENT, text_of
 
 VARIES: Final = "<varies>"
 """Stands for a value that differs at each read or each start."""
@@ -137,6 +137,12 @@ def without_name(meaning: Any) -> Any:
 def sort_key(meaning: Any) -> str:
     """Orders the items of a set or the keys of a dict, whatever their members are called."""
     return str(without_name(meaning))
+
+
+def shown(*values: Any) -> str:
+    """Spell values for a finding. Markers and members such as <ADMIN: 2> get no quotes, and long texts are cut."""
+    texts = [value if value in (ABSENT, VARIES) or member_names(value) else text_of(value) for value in values]
+    return " and ".join(text if len(text) <= 60 else f"{text[:20]}... ({len(text)} characters)" for text in texts)
 
 
 def is_same(old: Any, new: Any, old_names: Collection[str]) -> bool:

@@ -9,108 +9,38 @@ that default to "paid". The sample of the first version goes through the stages 
 1. The file has the row {"name": "Ann"}, with the meaning {"name": "Ann", "plan": "free"}.
 2. `_write_samples` has the new class write a sample of its own, with the stand-in text "Ann" in every `str` field.
 3. `_reread_versions` reads the old row with the new class. The row now means {"name": "Ann", "plan": "paid"}, so this
-   stage notes the difference.
-4. `_noted_findings` turns the note into a *finding*: in a row that lacks `plan`, "free" now reads as "paid".
+   stage notes the difference (meaning_diff.py). If the class refused the row, repair.py would find the value to blame.
+4. sample_findings.py turns the note into a *finding*: in a row that lacks `plan`, "free" now reads as "paid".
 5. `_index_findings` tries each index on the old row. An index on `plan` may miss it, because no plan is stored.
 6. The next history has the old row with its new meaning, and then the new sample. `check_shape` saves that history
    only if the user accepts the findings.
 
-Each old value that the new class refuses or reads differently becomes a finding, except in these cases:
-
-- The field was only added or removed, or its type has changed in a way that the comparison of the shapes has already
-  reported (quorate/replicated/schema/diff.py).
-- The value differs at each reading, like a random UUID, so that the meaning has the marker VARIES in its place. The
-  user can also say so of a field, by accepting `PATH:varies`.
-- Only the name of an enum's member is new (`is_same` in meanings.py).
+A value that differs at each reading, like a random UUID, is not compared. `_read` puts the marker VARIES in its place.
+A *place* is a position in a row, such as ("homes", "0", "city"), and a *path* names its field: "users.homes.city".
 """
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
-from functools import cached_property
-from typing import Any, Final, NamedTuple
+from typing import Any, NamedTuple
 
 from quorate.replicated.encoding.index_layout import IndexLayout
 from quorate.replicated.encoding.pydantic_defaults import is_field_info
-from quorate.replicated.encoding.shapes import Shape, Type
-from quorate.replicated.encoding.values import ValueCodec, to_json
-from quorate.replicated.schema.diff import Harm, SchemaFinding
+from quorate.replicated.encoding.shapes import Shape
+from quorate.replicated.encoding.values import to_json
+from quorate.replicated.schema.findings import Harm, SchemaFinding
 from quorate.replicated.schema.samples.candidates import Candidates
 from quorate.replicated.schema.samples.history import Sample, SampleHistory, Version, pack, unpack
 from quorate.replicated.schema.samples.index_faults import index_faults, indexed_places
-from quorate.replicated.schema.samples.meanings import (
-    VARIES,
-    is_literal,
-    is_same,
-    looks_generated,
-    meaning_of,
-    member_names,
-    sort_key,
-    without_name,
-)
+from quorate.replicated.schema.samples.meaning_diff import MeaningDiff
+from quorate.replicated.schema.samples.meanings import VARIES, is_literal, looks_generated, meaning_of, without_name
 from quorate.replicated.schema.samples.redaction import Redactor, has_digests, revealed
-from quorate.replicated.schema.samples.spelling import shown
-from quorate.replicated.schema.samples.trees import (
-    ABSENT,
-    TreePlace,
-    children,
-    diff,
-    get,
-    leaves,
-    patched,
-    put,
-    text_of,
-)
-from quorate.replicated.schema.samples.writer import SampleWriter, refusal
-
-_EXAMPLES: Final = 3
-"""A finding shows at most so many of the values that it concerns."""
-_KEEP_VALUES: Final = "give each member the value that it had"
-_KEEP_READING: Final = "read old values as before, or add a field with a new name and migrate the data to it"
-_KEEP_DEFAULT: Final = (
-    "first store the old default with change_rows; if the default is computed at each start, accept {}:varies"
-)
-
-
-class _Location(NamedTuple):
-    """What a shape says about a *place*, which is a position in a row, such as ("homes", "0", "city")."""
-
-    path: str
-    """How findings name the place, such as "users.homes.city"."""
-    types: list[Type]
-    """The types that a value there may have, which are several in a union. It is empty if the shape lacks the place."""
-
-
-class SampledField(NamedTuple):
-    """Something that has samples: the values of a field of the class, or the keys of a table.
-
-    part: which of the field's inner types (`Type.of`) is sampled. It is -1 for the values, and 0 for the keys.
-    """
-
-    field: str
-    part: int
-    codec: ValueCodec
-    indexes: Sequence[IndexLayout] = ()
-
-    def locate(self, shape: Shape, place: TreePlace) -> _Location:
-        """Find a place of a row in a shape. The place ("homes", "0", "city") has the path "users.homes.city".
-
-        We follow the place one step at a time. `types` has all types that the value may have so far, since `options`
-        splits a union into its members. A step leads to a field of a record, or to an item of a collection.
-        """
-        path, types = self.field, [*shape.fields[self.field].of[self.part].options()]
-        for step in place:
-            records = [shape.records[kind.name].fields for kind in types if kind.kind == "record"]
-            inner = [fields[step] for fields in records if step in fields]
-            # A path has only the names of fields, and no index of a list or key of a dict. The step is a field if a
-            # record declares it. It is also one, though unknown to this shape, if only a record can be here.
-            if inner or (records and not any(kind.of for kind in types)):
-                path += f".{step}"
-            for kind in types:
-                inner += kind.item_types(step)
-            types = [option for kind in inner for option in kind.options()]
-        return _Location(path, types)
+from quorate.replicated.schema.samples.repair import RowRepairer
+from quorate.replicated.schema.samples.row_search import refusal
+from quorate.replicated.schema.samples.sample_findings import SampleFindings
+from quorate.replicated.schema.samples.sampled_field import SampledField
+from quorate.replicated.schema.samples.trees import ABSENT, TreePlace, diff, get, leaves, patched, text_of
+from quorate.replicated.schema.samples.writer import SampleWriter
 
 
 class _Reading(NamedTuple):
@@ -130,18 +60,9 @@ class SampleReview:
 
     def __init__(self, sampled: SampledField, old: Shape, new: Shape, reported: Sequence[SchemaFinding]) -> None:
         self._sampled, self._codec, self._old, self._new = sampled, sampled.codec, old, new
-        self._reported_paths = {finding.path for finding in reported if finding.harm in (Harm.HIDES, Harm.UNREADABLE)}
-        self._examples: dict[tuple[str, Harm, str], list[str]] = defaultdict(list)
-        """The differences so far, by their path, harm and advice. Each key becomes one finding."""
-        self._reasons: dict[str, str] = {}
-        """By path, the first reason for which the class has refused an old value there. Later values get the same
-        reason, because it is part of the advice, and each further one would make a further finding."""
-        self._members: dict[str, set[str]] = defaultdict(set)
-        """By path, the names that the members of its enums have in the old samples."""
+        self._noted = SampleFindings(sampled, old, reported)
         self._varies: set[str] = set()
         """The paths whose defaults may differ at each start."""
-        self._new_rows: list[Any] = []
-        """The samples that the new class has written, and can read."""
         self._redactor = Redactor(sampled.codec, new)
 
     def run(self, history: SampleHistory | None, varies: Collection[str]) -> tuple[list[SchemaFinding], SampleHistory]:
@@ -156,8 +77,8 @@ class SampleReview:
         self._varies = {*past.varies, *(path for path in varies if path.split(".")[0] == self._sampled.field)}
 
         new_samples, unsampled_paths = self._write_samples(past, is_past_known=is_past_known)
-        old_versions = self._reread_versions(past)
-        findings = self._noted_findings()
+        old_versions = self._reread_versions(past, new_samples)
+        findings = self._noted.findings()
 
         # Without a known past, the new samples stand in for the rows that may be stored.
         stored = [reading.before for version in old_versions for reading in version] if is_past_known else new_samples
@@ -170,35 +91,32 @@ class SampleReview:
 
     def _write_samples(self, past: SampleHistory, *, is_past_known: bool) -> tuple[Version, list[str]]:
         """The samples of the new class, and the paths for which it could write none."""
-        # With `omits`, the writer also makes a row without each field that has a default.
-        sampled, writer = self._sampled, SampleWriter(self._codec, self._redactor, omits=not is_past_known)
+        sampled = self._sampled
+        writer = SampleWriter(self._codec, self._redactor, omits_defaults=not is_past_known)
         # `usual` is a typical row for the field's type, and each edit puts one edge case into it. The writer keeps the
         # rows that the class takes. If the class refuses `usual`, values from earlier samples may help.
         usual, edits = Candidates(self._new).of(self._new.fields[sampled.field].of[sampled.part])
-        rows = writer.rows(usual, edits, [version.row for version in past.versions])
+        written = writer.write(usual, edits, [version.row for version in past.versions])
         # At a withheld place, the class takes nothing but its computed default, so the sample leaves the place empty.
         # Real rows do have a value there, so a change of that default does not harm them.
-        self._varies |= {self._new_path(place) for place in writer.withheld}
-        distinct = {text_of(row): row for row in rows}.values()
-        self._new_rows = [row for row in distinct if not refusal(self._codec, row)]
-        samples = [Sample(row, self._read(row)) for row in self._new_rows]
+        self._varies |= {self._new_path(place) for place in written.withheld}
+        distinct = {text_of(row): row for row in written.rows}.values()
+        readable = [row for row in distinct if not refusal(self._codec, row)]
+        samples = [Sample(row, self._read(row)) for row in readable]
         if not is_past_known:
             # The first sample always stays, because it is the whole row of which the others are saved as patches.
             samples[1:] = filter(self._is_repeatable, samples[1:])
-        unsampled_paths = sorted({self._new_path(place) for place in writer.gaps})
+        unsampled_paths = sorted({self._new_path(place) for place in written.unsampled})
         return samples, unsampled_paths
 
-    def _reread_versions(self, past: SampleHistory) -> list[list[_Reading]]:
+    def _reread_versions(self, past: SampleHistory, new_samples: Version) -> list[list[_Reading]]:
         """Read the samples of each earlier version with the new class, and note what is refused or reads otherwise."""
         versions = [[*self._without_field_infos(unpack(version))] for version in past.versions]
-        self._note_members(versions)
-        return [[reading for sample in version for reading in self._reread(sample)] for version in versions]
-
-    def _noted_findings(self) -> list[SchemaFinding]:
-        """Turn each key of `_examples` into a finding, whose text is its first few distinct examples."""
+        meaning_diff = MeaningDiff(self._sampled, self._old, self._new, versions)
+        repairer = RowRepairer(self._codec, [sample.row for sample in new_samples])
         return [
-            SchemaFinding(path, harm, ", ".join([*dict.fromkeys(examples)][:_EXAMPLES]), advice)
-            for (path, harm, advice), examples in sorted(self._examples.items())
+            [reading for sample in version for reading in self._reread(sample, repairer, meaning_diff)]
+            for version in versions
         ]
 
     def _index_findings(
@@ -286,14 +204,6 @@ class SampleReview:
             if not was_never_stored:
                 yield Sample(row, patched(meaning, dict.fromkeys(places, VARIES)))
 
-    def _note_members(self, versions: list[Version]) -> None:
-        """Collect the old names of the enums' members, so that `is_same` can tell a rename from a swap."""
-        members: set[tuple[TreePlace, str]] = set()
-        for _, meaning in (sample for version in versions for sample in version):
-            members.update((place, name) for place, leaf in leaves(meaning) for name in member_names(leaf))
-        for place, name in members:
-            self._members[self._path(place)].add(name)
-
     def _meaning_of(self, value: Any) -> Any:
         """Return a value's meaning under its stored names, so that a rename with `stored_as=` changes nothing."""
         meaning, renamer = meaning_of(value), self._codec.renamer
@@ -327,7 +237,7 @@ class SampleReview:
                     varying.append(place)
         return patched(meaning, dict.fromkeys(varying, VARIES))
 
-    def _reread(self, sample: Sample) -> Iterator[_Reading]:
+    def _reread(self, sample: Sample, repairer: RowRepairer, meaning_diff: MeaningDiff) -> Iterator[_Reading]:
         """Read an old sample with the new class, and note the values that are refused or have changed.
 
         This yields one reading, or none if no part of the row is left to compare.
@@ -335,10 +245,10 @@ class SampleReview:
         row, old_meaning = sample
         if refusal(self._codec, row):
             # We replace the refused values, so that the rest of the row can still be compared.
-            row, refused = self._repaired(row)
-            if any(map(self._is_inside_reported_field, refused)):
+            row, refused = repairer.repair(row)
+            if any(map(self._noted.is_inside_reported_field, refused)):
                 return  # The new type of that field explains the refusal, and the user has heard of it.
-            self._note_refusals(sample.row, refused)
+            self._noted.note_refusals(sample.row, refused)
             if () in refused:
                 return  # The row is refused as a whole, so nothing is left to compare.
             # The replaced values are not those of the old row, so the comparison must skip them.
@@ -349,27 +259,16 @@ class SampleReview:
             # stays, and the finding shows it beside the digest of the new token.
             old_meaning = revealed(old_meaning, self._meaning_of(self._codec.decode(to_json(row), "")))
         new_meaning = self._read(row, old_meaning)
-        for place, old, new in self._differences(old_meaning, new_meaning, place=()):
+        for place, old, new in meaning_diff.differences(old_meaning, new_meaning, place=()):
             # Findings end up in the logs of CI, so they show no more than the file does.
             in_file = get(sample.meaning, place)
             shown_old = in_file if has_digests(in_file) else old
             shown_new = self._redactor.redacted(new, row, given=get(row, place))
-            self._note_change(self._path(place), shown_old, shown_new, is_default=self._lacks(row, place))
-        yield _Reading(Sample(row, old_meaning), Sample(row, new_meaning))
-
-    def _is_inside_reported_field(self, place: TreePlace) -> bool:
-        """Whether the comparison of the shapes has reported a field that contains this place."""
-        path = self._path(place)
-        return any(path.startswith(reported + ".") for reported in self._reported_paths)
-
-    def _note_refusals(self, row: Any, refused: dict[TreePlace, str]) -> None:
-        """Note the values of an old row that the class refuses. refused: the class's message for each such place."""
-        for place, message in refused.items():
             path = self._path(place)
-            if not self._is_reported(path):
-                reason = self._reasons.setdefault(path, " ".join(message.split())[:120])
-                advice = f"the class says {reason!r}, so first repair such rows with change_rows"
-                self._examples[path, Harm.UNREADABLE, advice].append(f"{shown(get(row, place))} is refused")
+            self._noted.note_change(
+                path, shown_old, shown_new, is_default=self._lacks(row, place), may_vary=path in self._varies
+            )
+        yield _Reading(Sample(row, old_meaning), Sample(row, new_meaning))
 
     def _lacks(self, row: Any, place: TreePlace) -> bool:
         """Whether the row lacks the field that a place is in, so that the value there comes from a default.
@@ -382,99 +281,3 @@ class SampleReview:
                 # The missing step is a field if it lengthens the path, which an item of a list or a dict does not.
                 return self._path(place[:size]) != self._path(place[: size - 1])
         return False
-
-    def _note_change(self, path: str, old: Any, new: Any, *, is_default: bool) -> None:
-        """Note a changed value with the advice that fits it. is_default: whether the row lacks the field."""
-        change = f"{shown(old)} now reads as {shown(new)}"
-        # A stored member that reads as another one is always noted. The comparison of the shapes cannot have reported
-        # that, because a shape has no names of members. If both have the same stored value (`sort_key`), the enum's
-        # names have moved. Otherwise the class converts the value.
-        is_stored_member = member_names(old) and member_names(new) and not is_default
-        if is_stored_member:
-            advice = _KEEP_VALUES if sort_key(old) == sort_key(new) else _KEEP_READING
-        elif self._is_reported(path) or (path in self._varies and VARIES in text_of(new)):
-            return  # The user has heard of this field already, or its default is allowed to vary.
-        elif is_default:
-            change, advice = f"in a row that lacks it {change}", _KEEP_DEFAULT.format(path)
-        else:
-            advice = _KEEP_READING
-        self._examples[path, Harm.MEANING, advice].append(change)
-
-    def _is_reported(self, path: str) -> bool:
-        """Whether the comparison of the shapes has reported this field, under this path or another.
-
-        If `users.home` and `users.office` both hold an `Address`, that comparison reports a change of `zip` at only one
-        of the two. So a path also counts if it ends in the same field of the same record. `Shape.holders` names the
-        records that have a path's last field.
-        """
-        steps, holders = path.split("."), {*self._old.holders(path)}
-        alike = (
-            other
-            for other in self._reported_paths
-            if other.startswith(steps[0] + ".") and other.endswith("." + steps[-1])
-        )
-        return path in self._reported_paths or any(holders.intersection(self._old.holders(other)) for other in alike)
-
-    @cached_property
-    def _features_of_new_rows(self) -> list[set[object]]:
-        return [*map(_features, self._new_rows)]
-
-    def _repaired(self, row: Any) -> tuple[Any, dict[TreePlace, str]]:
-        """Return the most similar row that the class can read, and the reason for each place that it refuses.
-
-        Say that a new validator refuses the age in {"age": -1, "name": "Ann"}. We then return {"age": 7, "name": "Ann"}
-        with a reason for ("age",). So the name is still compared, which matters for the real rows with a valid age. If
-        the class has no sample of its own to begin with, the place () is refused, which stands for the whole row.
-        """
-        own = _features(row)
-        # The most similar sample lacks the fewest features of the row, and among those it is the smallest.
-        distances = [(len(own - other), len(other)) for other in self._features_of_new_rows]
-        # We begin with the most similar new sample, and put the old row's values into it one at a time.
-        repaired = self._new_rows[distances.index(min(distances))] if distances else ABSENT
-        left = diff(repaired, row, splits_arrays=True)  # These are the old values that are not in place yet.
-        refused: dict[TreePlace, str] = {}
-        # A value may be refused only until another one is in place, as when an end must be after its start. So we try
-        # the refused values again until a pass gets none of them in.
-        while True:
-            for place, value in left.items():
-                changed = put(repaired, place, value)
-                if why := refusal(self._codec, changed):
-                    refused[place] = why.reasons[0]
-                else:
-                    repaired = changed
-            if len(refused) == len(left):
-                return repaired, refused
-            left, refused = {place: left[place] for place in refused}, {}
-
-    def _differences(self, old: Any, new: Any, place: TreePlace) -> Iterator[tuple[TreePlace, Any, Any]]:
-        """Each place where two meanings differ, with both values. A field that was added or removed does not count."""
-        if old == VARIES or not diff(old, new):
-            return
-        path, types = self._sampled.locate(self._old, place)
-        before, after = children(old), children(new)
-        # This is a single value, or a collection that has become something else.
-        if not isinstance(old, dict | list) or type(old) is not type(new):
-            if not is_same(old, new, self._members[path]):
-                yield place, old, new
-        elif any(kind.kind == "record" for kind in types):  # A record is compared in each of its old fields.
-            for step in sorted(before):
-                inner_path, new_types = self._sampled.locate(self._new, (*place, step))
-                # A field that the new meaning lacks counts only if the new class still declares it, and has not listed
-                # it in `dropped=`.
-                if step in after or (new_types and inner_path not in self._new.dropped):
-                    yield from self._differences(before[step], after.get(step, ABSENT), (*place, step))
-        elif len(before) != len(after):  # A list or a dict has gained or lost items.
-            yield place, old, new
-        else:
-            # This is a list or a dict. A dict's keys may be members that were renamed, so we cannot look them up. We
-            # pair them in the order of their stored values, which a rename does not change.
-            for key, other in zip(sorted(before, key=sort_key), sorted(after, key=sort_key), strict=True):
-                are_members = member_names(key) and member_names(other)
-                if not (is_same(key, other, old_names=()) if are_members else sort_key(key) == sort_key(other)):
-                    yield place, key, other
-                yield from self._differences(before[key], after[other], (*place, key))
-
-
-def _features(row: Any) -> set[object]:
-    """The places of a row, alone and with their values.  Similar rows share many."""
-    return {trait for place, leaf in leaves(row) for trait in (place, (place, repr(leaf)))}

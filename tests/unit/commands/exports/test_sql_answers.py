@@ -12,6 +12,7 @@ from pydantic import BaseModel, model_validator
 
 from quorate import Counter, Replicated, Table
 from quorate.replicated.encoding.shapes import describe
+from quorate.replicated.schema.registration import added_to
 from quorate.replicated.schema.registry import StoredShape
 from storage.backup.file_format import BackupWriter, Head
 from tests.support.command import typed
@@ -192,7 +193,7 @@ class Shop(Replicated, name="shop", stored_as={"rows.team": "side"}):
 def export_of_shop(folder, *options):
     rows = [{}, {"lines": [["1"]], "side": None, "fee": "3"}]
     plain = {"shop/a/title": "A", "shop/b/is_open": False, "shop/b/sold": 4}
-    return Export(folder, Order, rows, plain, json.decode(Shop._quorate_declared.added_to(None)), options)
+    return Export(folder, Order, rows, plain, json.decode(added_to(Shop._quorate_declared, None)), options)
 
 
 def test_what_was_never_written_has_the_default_that_the_class_reads(tmp_path):
@@ -237,6 +238,6 @@ def test_a_default_that_the_class_may_not_read_is_not_made_up(tmp_path, kind):
     class Own(Replicated, name="shop"):
         rows: Table[int, kind]
 
-    export = Export(tmp_path, kind, [{"old": "a"}], shapes=json.decode(Own._quorate_declared.added_to(None)))
+    export = Export(tmp_path, kind, [{"old": "a"}], shapes=json.decode(added_to(Own._quorate_declared, None)))
     assert export.select("old") == ["a"]
     assert [*export.advice] == ["shop_rows.new"]

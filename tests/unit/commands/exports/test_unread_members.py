@@ -15,6 +15,7 @@ from commands.exports.lines import FileRow, LineError
 from commands.exports.rows import ExportRow, Shapes
 from quorate import Queue, Replicated, Table
 from quorate.replicated.encoding.values import to_json
+from quorate.replicated.schema.registration import added_to
 from quorate.testing import MemoryClient
 from tests.support.row_checks import RECORDS, check_of, leeway_of_0_8, model_of
 
@@ -99,7 +100,7 @@ def test_an_import_gives_the_stored_name_and_ignores_dropped_fields_and_skipped_
         rows: Table[str, Address]
         visits: Queue[Closed]
 
-    shapes, entries = Shapes(), Atlas._quorate_declared.added_to(Forgetful._quorate_declared.added_to(None))
+    shapes, entries = Shapes(), added_to(Atlas._quorate_declared, added_to(Forgetful._quorate_declared, None))
     shapes.add("replicated/~shape.atlas", entries)
     rows = {"rows/a": {"place": "", "zip": 1}, "rows/b": {"city": ""}, "rows/c": {"city": ""}}
     rows[f"visits/{1:024}"] = {"ctiy": ""}

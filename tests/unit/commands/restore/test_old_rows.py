@@ -11,6 +11,7 @@ from msgspec import json
 from commands.restore.old_rows import DuplicateCheck, OldRowCheck, latest_releases
 from quorate import Replicated, Table
 from quorate.replicated.schema.gate import DECLARED
+from quorate.replicated.schema.registration import added_to
 from quorate.replicated.schema.registry import Registry
 from storage.kv.messages.layout import key_path_of
 
@@ -42,7 +43,7 @@ def registry(*releases, unique=()):
         namespace["users"] = Table(unique=[*unique] if fields is releases[-1] else [])
         cls = type("Desk", (Replicated,), namespace, name="old-rows")
         schema = next(schema for schema in DECLARED if schema.cls is cls)
-        entries = json.decode(schema.added_to(value, is_starting=True))
+        entries = json.decode(added_to(schema, value, is_starting=True))
         value = json.encode([entry | {"codes": []} for entry in entries])  # Real releases have different files.
         DECLARED.discard(schema)
     return Registry.decode(value)

@@ -1,47 +1,43 @@
-"""What decides how a class reads its data, beside its shape: the names of its enums' members, and its defaults.
+"""`Defaults`: works out the value of each default of a class, so that the next release can tell whether it has changed.
 
 A row that was stored before a field existed reads that field's default, so a new default changes old data. To notice
-that, the *registry*, which is the stored list of the class's releases, records the value of each default. But some
-defaults are meant to differ, such as `uuid4` or `datetime.now()`. `Defaults` recognises those, by calling a factory
-several times or by the look of a value, and records the marker COMPUTED for them.
+that, the *registry*, which is the stored list of the class's releases, records each default as a *tree* of decoded
+JSON. A default that is meant to differ gets the marker COMPUTED, and is never compared:
 
-A *record* is a dataclass, a Pydantic model or the like. Each default has a *place*: "title" for a field of the class
-itself, and "users.role" for the field `role` of the record that the shape calls "users".
+    default                         recorded     how we know
+    "user"                          "user"       It is a constant.
+    datetime.now()                  COMPUTED     It looks like the time of this start (generated_values.py).
+    default_factory=list            []           A built-in type always gives the same value.
+    default_factory=lambda: ["en"]  ["en"]       Several calls give the same value.
+    default_factory=uuid4           COMPUTED     Two calls differ.
 
-`DefaultsAndEnums` is what gets stored, and `Defaults` works the values out in this process. It keeps each value as a
-*tree*, which is decoded JSON. A factory may be slow or have side effects, so it is called as seldom as possible:
+The constructor settles the first three. It does not call the last two, because a factory may be slow or have side
+effects. `is_still` calls a factory once, to confirm a recorded value. Only `value` calls it several times, to find out
+whether it varies. `recorded` then gives the registry what is known by that time.
 
-- At first, constants are in `known`, and factories are only in `factories`.
-- To confirm a recorded value, a factory is called once, and its result goes into `_called_once`.
-- If that result differs, or if we have to know whether the factory varies, `value` calls it several times. It puts the
-  result or COMPUTED into `known`.
-
-The functions at the end of the file find the defaults in each kind of record.
+Each default has a *place*: "title" for a field of the class itself, and "users.role" for the field `role` of the
+*record*, such as a dataclass, that the class's shape calls "users".
 """
 
 from __future__ import annotations
 
-import dataclasses
-import re
 import sys
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import suppress
 from datetime import date, timedelta
 from decimal import Decimal
 from enum import Enum
-from typing import Any, Final, get_origin
+from typing import Any, Final
 
-import attrs
 import msgspec
 
 from quorate.replicated.encoding.json_trees import children, is_record, members
-from quorate.replicated.encoding.pydantic_defaults import is_field_info
 from quorate.replicated.encoding.shapes import Renames, ShapeBuilder
 from quorate.replicated.encoding.values import COLLECTIONS, SCALARS, nested, to_json
 from quorate.replicated.schema.default_values import COMPUTED, LONG_DIGEST, digest_of, in_order, is_same, redacted
+from quorate.replicated.schema.generated_values import is_made_at_start, is_start_time, may_be_from_clock
+from quorate.replicated.schema.record_defaults import class_of, defaults_in_records, takes_other_fields
 from quorate.replicated.schema.source_files import SourceFiles
-from transport.util.annotations import signature_of
 
 _DEFAULT_BYTES_MAX: Final = 1_000
 """A larger default is recorded as one digest."""
@@ -49,29 +45,6 @@ _FACTORY_CALLS_MAX: Final = 9
 """A factory that gives the same value so many times counts as constant. A coin toss passes once in 256 times."""
 _FACTORY_S: Final = 0.05
 """The time after which we stop calling a slow factory, once it has given the same value twice."""
-_DAY_S: Final = 86_400
-_BEFORE_START: Final = time.time() - 600
-"""Ten minutes before this import, because the program may have computed a default before it imported Quorate. A number
-between this time and now is taken to have come from the clock."""
-_MICROSECONDS: Final = re.compile(r":\d\d\.\d{6}")
-RANDOM_ID: Final = re.compile(r"[0-9a-f]{8}-?[0-9a-f]{4}-?[147][0-9a-f]{3}-?[89ab][0-9a-f]{3}-?[0-9a-f]{12}")
-"""Matches a UUID of version 1, 4 or 7, which are the versions that differ each time."""
-
-
-class DefaultsAndEnums(msgspec.Struct, omit_defaults=True):
-    """The defaults and members of one release, as the registry has them. Its JSON is a stored format.
-
-    They are kept apart from the shape, so that an unchanged class still has the very shape that Quorate 0.10.0 stored.
-    """
-
-    members: dict[str, list[tuple[str, str]]] = {}
-    """By place, the name and the JSON of each member of the enums there, as in ("ADMIN", "2")."""
-    defaults: dict[str, Any] = {}
-    """The value of each default, by its place. A factory's value is there only if the release had to call it."""
-    unenforced: list[str] = []
-    """The paths of the fields that the class declares as unique, but that Quorate does not keep unique."""
-    factories: dict[str, str] = {}
-    """By place, a digest of the code of each default factory. It shows a change without calling the factory."""
 
 
 class Defaults:
@@ -99,19 +72,19 @@ class Defaults:
         self._public: set[str] = set()
         """The JSON forms of the dates, durations, Decimals and enum members in the defaults. These are no secrets,
         although the source seldom spells them as JSON does."""
-        self._called_once: dict[str, Any] = {}
+        self._first_values: dict[str, Any] = {}
         """The first value of each factory that has been called. It says nothing about whether the values vary."""
-        self._of_this_start: dict[str, Any] = {}
+        self._made_at_start: dict[str, Any] = {}
         """The trees of defaults such as `= datetime.now()`, for which `known` has COMPUTED. `is_still` needs them to
         notice that such a default has replaced a constant."""
         self._files = files
         self._stored_names = {class_of(record): names for record, names in renames}
         of_class = [(place, default, None) for place, default in plain.items()]  # These never have a factory.
-        for place, default, factory in (*of_class, *_in_records(described, renames)):
+        for place, default, factory in (*of_class, *defaults_in_records(described, renames)):
             if place in varying:
                 self.known[place] = COMPUTED
             elif factory is None and self._is_made_at_start(default):
-                self.known[place], self._of_this_start[place] = COMPUTED, self._tree_of(default)
+                self.known[place], self._made_at_start[place] = COMPUTED, self._tree_of(default)
             elif factory is None:
                 self.known[place] = self._tree_of(default)
             elif factory in (*SCALARS, *COLLECTIONS):
@@ -131,13 +104,16 @@ class Defaults:
         is_dict: whether the default is itself no record, so that its keys count even if it has records inside.
         """
         is_factory = place in self.factories
-        new = self._first_value(place) if is_factory else self._of_this_start.get(place, self.known[place])
+        if is_factory:
+            new = self._first_value(place)
+        else:
+            new = self._made_at_start.get(place, self.known[place])
         if new == COMPUTED:
             # The factory has raised, or the default has no JSON or is declared to vary. With nothing to compare, it
             # passes. The exception is a factory that needs the record's other fields, because its value depends on the
             # row, whereas `old` was the same for all rows. The signature alone would not show that, because a decorator
             # may supply the arguments.
-            return not (is_factory and _takes_other_fields(self.factories[place]))
+            return not (is_factory and takes_other_fields(self.factories[place]))
         if is_same(old, new, has_records=has_records, is_dict=is_dict):
             return True
         # The order of `list(SOME_SET)` differs between processes.
@@ -171,7 +147,7 @@ class Defaults:
         The defaults of the class's own fields, whose places have no dot, get digests in place of possible secrets. Such
         a default may be stored nowhere else, whereas a record's default usually ends up in the rows anyway.
         """
-        trees = self._called_once | self.known
+        trees = self._first_values | self.known
         for place in trees:
             if "." not in place:
                 trees[place] = redacted(trees[place], self.is_public, LONG_DIGEST)
@@ -196,14 +172,14 @@ class Defaults:
 
     def _first_value(self, place: str) -> Any:
         """The tree from a factory's first call, or COMPUTED if that has raised or its value has no JSON."""
-        if place not in self._called_once:
-            self._called_once[place] = self._call(place)
-        return self._called_once[place]
+        if place not in self._first_values:
+            self._first_values[place] = self._call(place)
+        return self._first_values[place]
 
     def _varies(self, place: str, first: Any) -> bool:
         """Whether a factory's values differ, as far as a few more calls show. first: the value of its first call."""
         # Further calls would not expose a factory such as `date.today`, so we go by the look of its value.
-        if self._may_be_from_clock(first):
+        if may_be_from_clock(first, self._files):
             return True
         until = time.monotonic() + _FACTORY_S
         for _ in range(_FACTORY_CALLS_MAX - 1):
@@ -212,14 +188,6 @@ class Defaults:
             if time.monotonic() > until:
                 break
         return False
-
-    def _may_be_from_clock(self, tree: Any) -> bool:
-        """Whether a value is an ISO date or a Unix time near today, and the source does not spell it out."""
-        if not is_near_today(tree):
-            return False
-        if isinstance(tree, str):
-            return not self._files.spells_out_day(date.fromisoformat(tree[:10]))
-        return not self._files.mentions(str(tree))
 
     def _call(self, place: str) -> Any:
         try:
@@ -256,51 +224,10 @@ class Defaults:
         return {names.get(name, name): self._with_stored_names(inner[name], item) for name, item in tree.items()}
 
     def _is_made_at_start(self, default: Any) -> bool:
-        """Whether a default is the time of this start, as in `since: datetime = datetime.now()`, or a random UUID."""
+        """Whether a default without a factory looks as if it was computed at the import, like `datetime.now()`."""
         if type(default) in (int, float):
-            # It may be a Unix time in seconds, milliseconds, microseconds or nanoseconds.
-            return any(_BEFORE_START <= default / unit <= time.time() for unit in (1, 10**3, 10**6, 10**9))
-        text = str(self._tree_of(default))
-        if RANDOM_ID.fullmatch(text):
-            return not (self._files.mentions(text) or self._files.mentions(text.replace("-", "")))
-        if not self._may_be_from_clock(text):
-            return False
-        # The date is between yesterday and a year ahead. Up to tomorrow, it is today in some time zone. A later time
-        # may be a deadline from the settings, unless it has microseconds, as `datetime.now() + timedelta(days=30)` has.
-        days_ahead = (date.fromisoformat(text[:10]) - date.today()).days
-        return days_ahead <= 1 or _MICROSECONDS.search(text) is not None
-
-
-def class_of(annotation: Any) -> Any:
-    """The class of a record, without its type arguments."""
-    return get_origin(annotation) or annotation
-
-
-def is_near_today(tree: Any) -> bool:
-    """Whether some decoded JSON is a time from yesterday to a year ahead, as a factory for an expiry would give.
-
-    It may be an ISO text, or a Unix time in seconds, milliseconds, microseconds or nanoseconds. The 367 days are a leap
-    year, and one more day for time zones.
-    """
-    if isinstance(tree, int | float):
-        now = time.time()
-        return any((now - _DAY_S) * unit <= tree <= (now + 367 * _DAY_S) * unit for unit in (1, 1e3, 1e6, 1e9))
-    with suppress(ValueError):
-        return -1 <= (date.fromisoformat(str(tree)[:10]) - date.today()).days <= 367
-    return False
-
-
-def _takes_other_fields(factory: Callable[..., Any]) -> bool:
-    """Whether a factory needs an argument, as in Pydantic's `default_factory=lambda data: data["name"]`."""
-    try:
-        parameters = signature_of(factory).parameters.values()
-    except TypeError, ValueError:  # Some built-in functions have no signature.
-        return False
-    return any(
-        parameter.default is parameter.empty
-        and parameter.kind in (parameter.POSITIONAL_ONLY, parameter.POSITIONAL_OR_KEYWORD)
-        for parameter in parameters
-    )
+            return is_start_time(default)
+        return is_made_at_start(str(self._tree_of(default)), self._files)
 
 
 def _json_of(default: Any) -> bytes:
@@ -334,55 +261,3 @@ def _scalars_in(value: Any) -> Iterator[Any]:
             yield from members(holder).values()
         else:
             yield from holder
-
-
-def _in_records(described: ShapeBuilder, renames: Renames) -> Iterator[tuple[str, Any, Any]]:
-    """The place, the default and the factory of each field of a record that has one of the two."""
-    for annotation, name in described.names:
-        cls, record = class_of(annotation), described.records[name]
-        fields = msgspec.structs.fields(cls) if issubclass(cls, msgspec.Struct) else ()
-        encoded_names = {field.name: field.encode_name for field in fields}
-        stored_names = next((names for renamed, names in renames if renamed == annotation), {})
-        for attribute, default, factory in _defaults_of(cls):
-            # Three things can stand between a field's name in Python and its key in the shape: a Struct may rename it,
-            # `stored_as=` may rename that, and a record that is stored as an array has only the field's position.
-            encoded = encoded_names.get(attribute, attribute)
-            key = record.place_of(stored_names.get(encoded, encoded))
-            if key in record.fields:  # A field that Pydantic excludes is never stored, and so is not in the shape.
-                yield f"{name}.{key}", default, factory
-
-
-def _defaults_of(cls: Any) -> Iterator[tuple[str, Any, Any]]:
-    """The name, the default and the factory of each field that has one of the two."""
-    # A dataclass of Pydantic has no `model_fields`, and has its real defaults in `__pydantic_fields__`. We read those
-    # through `vars`, because a plain dataclass that derives from it would inherit them, without its own new fields.
-    pydantic_fields = getattr(cls, "model_fields", None) or vars(cls).get("__pydantic_fields__")
-    if pydantic_fields:
-        for name, info in pydantic_fields.items():
-            if not info.is_required():
-                yield name, info.default, info.default_factory
-    elif issubclass(cls, msgspec.Struct):
-        for info in msgspec.structs.fields(cls):
-            if not info.required:
-                factory = None if info.default_factory is msgspec.NODEFAULT else info.default_factory
-                yield info.name, info.default, factory
-    elif attrs.has(cls):
-        for attribute in attrs.fields(cls):
-            if attribute.default is not attrs.NOTHING:
-                yield attribute.name, attribute.default, getattr(attribute.default, "factory", None)
-    elif dataclasses.is_dataclass(cls):
-        yield from _defaults_of_dataclass(cls)
-    else:  # This is a NamedTuple, or a TypedDict, which has no defaults.
-        yield from ((name, default, None) for name, default in getattr(cls, "_field_defaults", {}).items())
-
-
-def _defaults_of_dataclass(cls: Any) -> Iterator[tuple[str, Any, Any]]:
-    for field in dataclasses.fields(cls):
-        info: Any = field.default
-        if is_field_info(info):  # This is a `pydantic.Field(...)`, which holds the real default.
-            if not info.is_required():
-                yield field.name, info.default, info.default_factory
-        elif field.default_factory is not dataclasses.MISSING:
-            yield field.name, field.default, field.default_factory
-        elif field.default is not dataclasses.MISSING:
-            yield field.name, field.default, None

@@ -1,0 +1,158 @@
+"""The rules for defaults. A row that lacks a field reads its default, so a changed default changes that row.
+
+If `role: str = "user"` becomes `role: str = "admin"`, the row {"name": "Ann"} turns into an admin. So each rule yields
+a *risk* that counts only if some row lacks the field. A default factory may be slow or have side effects, so a risk
+with `ask_factory` puts off its call until such a row is found. There are four cases:
+
+    the last release has recorded    the class has        we compare
+    a value                          a value              the two values
+    a value                          a factory            that value with the factory's
+    only a digest of a factory       either               that digest with the class's, if it has one
+    nothing, as the field is new     a factory            the factory's values with each other
+
+`release.last` is the release that the class is compared with, and `release.own` describes the class in the same form.
+`old` and `new` are one field as those two see it, and its `name` is the key under which its default is recorded. The
+text of a finding's `change` is hashed into the id that users have in `accept=`, so it must never be reworded.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any
+
+from quorate.replicated.encoding.values import to_json
+from quorate.replicated.schema.default_values import COMPUTED, SHORT_DIGEST, has_digests, redacted
+from quorate.replicated.schema.findings import Harm, SchemaFinding
+from quorate.replicated.schema.new_release import NewRelease
+from quorate.replicated.schema.places import Place
+from quorate.replicated.schema.risks import SchemaRisk
+from quorate.replicated.schema.row_predicates import RowPredicate
+from quorate.replicated.schema.validators import OR_PYTHON
+
+
+def changed_default_risks(release: NewRelease) -> Iterator[SchemaRisk]:
+    """`role: str = "user"` becomes `role: str = Role.ADMIN.value`, and a row from before that field lacks it.
+
+    Only a row that lacks the field reads the default, so only such a row confirms the risk.
+    """
+    for old, new in release.common_fields(release.last):
+        # COMPUTED is recorded for a default that differs at each call or start, and so cannot be compared.
+        if new.name not in release.declared.defaults or release.last.facts.defaults.get(old.name) == COMPUTED:
+            continue
+        # A plain field of the class has no row until it is assigned. So its risk gets no predicate, which means
+        # that an instance without that row confirms it.
+        lacks = release.predicates(new.path).lacks_field if new.record else None
+        if old.name in release.last.facts.defaults:
+            yield from _compare_default_values(release, old, new, lacks)
+        else:
+            yield from _compare_factories(release, old, new, lacks)
+
+
+def _compare_default_values(
+    release: NewRelease, old: Place, new: Place, lacks: RowPredicate | None
+) -> Iterator[SchemaRisk]:
+    """Yield a risk if the default is not the value that the last release has recorded, or may not be."""
+    before, old_factories = release.last.facts.defaults[old.name], release.last.facts.factories
+    has_become_factory = new.name in release.declared.defaults.factories and old.name not in old_factories
+    if has_become_factory:
+        # A factory may be slow or have side effects, so it is called only after a row has shown that it lacks the
+        # field. Until then, COMPUTED stands in for its value.
+        ask_factory = partial(_default_finding, release, before, new)
+        yield SchemaRisk(_new_default(release, before, COMPUTED, new), new.field, lacks, ask_factory)
+    elif finding := _default_finding(release, before, new):
+        yield SchemaRisk(finding, new.field, lacks)
+
+
+def _compare_factories(release: NewRelease, old: Place, new: Place, lacks: RowPredicate | None) -> Iterator[SchemaRisk]:
+    """Yield a risk if the last release had a default factory, and its fingerprint has changed.
+
+    That release has recorded no value to compare, because no row was known to need one.
+    """
+    old_code, new_code = release.last.facts.factories.get(old.name), release.own.facts.factories.get(new.name, "")
+    if old_code and old_code != new_code and release.declared.defaults.known.get(new.name) != COMPUTED:
+        advice = _advice_for_default(release, new)
+        finding = SchemaFinding(new.path, Harm.MEANING, f"its default factory has changed{OR_PYTHON}", advice)
+        yield SchemaRisk(finding, new.field, lacks)
+
+
+def _default_finding(release: NewRelease, before: Any, place: Place) -> SchemaFinding | None:
+    """Return the finding if a default is no longer the recorded value `before`. This may call its factory."""
+    assert place.type, "the class has the field"
+    defaults, has_records = release.declared.defaults, any(place.type.record_names())
+    # `is_still` overlooks a field that a record in the default has gained or lost. `is_dict` says that the default
+    # is itself no record, so that its own keys do count.
+    is_dict = all(option.kind != "record" for option in place.type.options())
+    # 0.11.0 sorted some lists before it recorded them, so their order does not count.
+    is_sorted = release.is_last_of_old_quorate
+    if defaults.is_still(place.name, before, has_records=has_records, is_sorted=is_sorted, is_dict=is_dict):
+        return None
+    return _new_default(release, before, defaults.value(place.name), place)
+
+
+def _new_default(release: NewRelease, before: Any, after: Any, place: Place) -> SchemaFinding:
+    """Make the finding for a changed default.
+
+    The finding has three texts:
+
+    - `change` has only digests of the values. The id is made from it, because `check_shape` must give the same id,
+      and its file keeps no values that may be secrets.
+    - `shown_as` goes into the message. It shows the values, except those that may be secrets.
+    - `former_change` has the plain values. 0.11.0 made the id from that text, so that id is accepted too.
+    """
+
+    def change(is_public: Callable[[Any], bool]) -> str:
+        old, new = (to_json(redacted(tree, is_public, SHORT_DIGEST)).decode() for tree in (before, after))
+        return f"its default {old} became {new}"
+
+    is_public = release.declared.defaults.is_public
+    plain = f"its default {to_json(before).decode():.80} became {to_json(after).decode():.80}"
+    is_secret = has_digests(redacted(after, is_public, SHORT_DIGEST))
+    shown = change(is_public) if is_secret else plain
+    return SchemaFinding(
+        place.path,
+        Harm.MEANING,
+        change=change(is_public=lambda _: False),
+        advice=_advice_for_default(release, place),
+        former_change=plain,
+        shown_as=shown,
+        is_of_default=True,
+    )
+
+
+def _advice_for_default(release: NewRelease, place: Place) -> str:
+    """The advice for a default that rows still read."""
+    kind = release.shape.fields[place.field].kind
+    config = getattr(release.declared.records.get(place.record), "__struct_config__", None)
+    if config and config.omit_defaults:
+        advice = "keep the old default, because omit_defaults never stores it"
+    elif kind == "Table":
+        advice = "keep the old default until change_rows(..., name=None) has stored it in all rows"
+    elif kind == "Queue":
+        advice = "keep the old default until the jobs without this field are done, including the failed ones"
+    elif kind == "Topic":
+        advice = "keep the old default until the messages without this field have expired"
+    elif place.record:
+        advice = f"keep the old default until a command has stored it in {place.field} in each instance"
+    else:
+        advice = "keep the old default until a command has assigned the field in each instance"
+    return f"{advice}. If it is meant to differ between machines or deploys, accept {place.path}:varies"
+
+
+def new_factory_risks(release: NewRelease) -> Iterator[SchemaRisk]:
+    """`token: UUID = field(default_factory=uuid4)` is new, and so no row has it.
+
+    That does harm only if the factory's values vary. We call it to find that out once a row lacks the field.
+    """
+    for old, new in release.places:
+        if not old.type and new.name in release.declared.defaults.factories:
+            advice = "first ship it with the default None, and fill it in with change_rows"
+            if release.shape.fields[new.field].kind != "Table":
+                advice = "give it the default None, and pass its value when you make a new record"
+            finding = SchemaFinding(new.path, Harm.MEANING, "each query would give an old row another default", advice)
+            ask_factory = partial(_if_varying, release, finding, new)
+            yield SchemaRisk(finding, new.field, release.predicates(new.path).lacks_field, ask_factory)
+
+
+def _if_varying(release: NewRelease, finding: SchemaFinding, place: Place) -> SchemaFinding | None:
+    return finding if release.declared.defaults.varies_by_call(place.name) else None

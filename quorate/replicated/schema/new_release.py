@@ -1,0 +1,85 @@
+"""`NewRelease`: a class together with the earlier releases whose rows it will meet. The rules of a deploy work on this.
+
+The *registry* is the stored list of a class's versions. Say that an application has deployed A and then B, and has
+rolled back to A. A script S uses the same data, and so is another *program* with its own entry. For the application's
+next class:
+
+- `last` is A. The rules mainly compare the class with that release.
+- `undone` is [B], and `other_programs` is [S]. Their rows may be in the store too, so some rules also look at them.
+- `places` pairs each field of A with the same field of the class (places.py).
+"""
+
+from __future__ import annotations
+
+from quorate.replicated.encoding.shapes import Shape
+from quorate.replicated.schema.class_schema import ClassSchema
+from quorate.replicated.schema.places import Place, declares, paired_places
+from quorate.replicated.schema.registration import is_unchanged_since
+from quorate.replicated.schema.registry import Registry, SchemaVersion
+from quorate.replicated.schema.row_predicates import RowPredicates
+
+
+class NewRelease:
+    """The class of this process, and what its registry, which must have at least one entry, says of earlier ones."""
+
+    def __init__(self, declared: ClassSchema, registry: Registry) -> None:
+        self.declared, self.registry = declared, registry
+        self.own = declared.entry
+        """The class, described as an entry. An entry's `facts` have its defaults and the members of its enums."""
+        self.shape = declared.shape()
+        releases = registry.releases_of(self.own)[:2]
+        # The class may equal the last release. It may also equal the one before, as after `git revert`, and is then a
+        # rollback with edited files. In both cases we compare it with that release, so that taking a change back is
+        # no new change.
+        same = next((entry for entry in releases if is_unchanged_since(declared, entry)), None)
+        self.has_same_fields = same is not None
+        """Whether one of the last two releases has the same fields, indexes and defaults, so that only code was
+        edited."""
+        self.last = same or registry.last_release(self.own)
+        """The release that the class is compared with."""
+        self.is_same_class = self.last.by == self.own.by
+        """Whether that release has the same class name in Python. If not, it may be another program, so some rules are
+        milder."""
+        self.is_last_of_old_quorate = not self.last.reads
+        """Whether Quorate 0.11.0 or earlier has written that entry, which then says nothing of validators or bytes."""
+        self.undone = [] if same else registry.undone_since(self.last)
+        """The releases that were rolled back. Their rows may still be in the store."""
+        self.other_programs = [] if same else registry.other_programs(self.last)
+        """The last release of each other program, whose rows may be there too."""
+        self._removed = registry.removed_by(self.last)
+        """The paths of the fields that the last release, or one before it, has removed."""
+        self.places = [*paired_places(self.last.shape, self.shape)]
+        """Each field that the last release or this class has, as a pair of `old` and `new`."""
+
+    def predicates(self, path: str) -> RowPredicates:
+        """The predicates that look at this path in a stored row."""
+        return RowPredicates(self.shape, path, self.declared.codecs[path.partition(".")[0]])
+
+    def common_fields(self, version: SchemaVersion) -> list[tuple[Place, Place]]:
+        """The fields that both a version and this class have."""
+        pairs = self.places if version is self.last else paired_places(version.shape, self.shape)
+        return [(old, new) for old, new in pairs if old.type and new.type]
+
+    def added_fields(self) -> list[Place]:
+        """The new fields. One is not new if an undone release or another program has it."""
+        added = []
+        for old, new in self.places:
+            others = [*self.undone]
+            # A field that this program has removed is new again, even if another program has never stopped using it.
+            if new.path not in self._removed:
+                others += self.other_programs
+            if not old.type and not any(self._has_same_field(entry.shape, new) for entry in others):
+                added.append(new)
+        return added
+
+    def _has_same_field(self, other: Shape, place: Place) -> bool:
+        """Whether another shape has a field of this class.
+
+        In a record that is stored as an array, a field's key is only its position, which may have held another field.
+        So there the name in Python must match too. `positions` has those names, and is None for any other record.
+        """
+        own_names = self.shape.records[place.record].positions if place.record else None
+        if own_names is None:
+            return declares(other, place.path)
+        name = own_names[int(place.key)]
+        return any(other.records[record].place_of(name) == place.key for record in other.holders(place.path))

@@ -1,0 +1,92 @@
+"""Pairs the fields of two versions of a class, so that a rule can look at the old and the new side of each.
+
+A *shape* has the stored names and types of a class. A *path* such as "users.home.city" leads from a field of the class
+to a field of a *record*, such as a dataclass. If the rows of `users` change from `User(name, phone)` to
+`User(name, age)`, `paired_places` yields these pairs:
+
+    path           old.type   new.type
+    users          the table  the table
+    users.name     str        str
+    users.phone    str        None
+    users.age      None       int
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from quorate.replicated.encoding.shapes import Shape, Type
+from quorate.replicated.schema.findings import Harm
+from quorate.replicated.schema.read_check import ReadCheck
+
+
+class Place(NamedTuple):
+    """A field of the class, or of a record in it, as one version sees it."""
+
+    path: str
+    record: str
+    """The shape's name for the record that has this field, or "" if it is a field of the class."""
+    key: str
+    """The field's stored name, or its position in a record that is stored as an array."""
+    siblings: dict[str, Type]
+    """All fields of that record or class."""
+
+    @property
+    def name(self) -> str:
+        """The key under which its default and its members are recorded in the registry."""
+        return f"{self.record}.{self.key}" if self.record else self.key
+
+    @property
+    def type(self) -> Type | None:
+        """The field's type, or None if this version lacks the field."""
+        return self.siblings.get(self.key)
+
+    @property
+    def field(self) -> str:
+        """The first step of the path, which is a field of the class: "users" for "users.home.city"."""
+        return self.path.partition(".")[0]
+
+    @property
+    def table(self) -> str:
+        """The same as `field` for a place inside a record, but "" for a field of the class itself."""
+        return self.field if self.record else ""
+
+
+def paired_places(old: Shape, new: Shape) -> Iterator[tuple[Place, Place]]:
+    """Yield an old and a new `Place` for each field of either version, in the class and in the records that both have.
+
+    If a version lacks the field, the `type` of its place is None.
+    """
+    for key in old.fields | new.fields:
+        yield Place(key, "", key, old.fields), Place(key, "", key, new.fields)
+    for field in new.fields:
+        for (old_name, new_name), path in _paired_records(old, new, field).items():
+            before, after = old.records[old_name].fields, new.records[new_name].fields
+            for key in before | after:
+                yield Place(f"{path}.{key}", old_name, key, before), Place(f"{path}.{key}", new_name, key, after)
+
+
+def _paired_records(old: Shape, new: Shape, field: str) -> dict[tuple[str, str], str]:
+    """Pair each old record in a field of the class with the new record that reads it.
+
+    The result maps the two names to the path of the pair. They can differ, because a record is named after the first
+    path that leads to it.
+    """
+    if field not in old.fields or old.fields[field].kind != new.fields[field].kind:
+        return {}
+    check = ReadCheck(writer=old, reader=new, field=field, harm=Harm.UNREADABLE)
+    for _ in check.findings():  # The check pairs the records as it goes, and we need only those pairs.
+        pass
+    return check.seen
+
+
+def removed_paths(old: Shape, new: Shape) -> list[str]:
+    """The paths of the fields that only the old version has."""
+    return [place.path for _, place in paired_places(old, new) if not place.type]
+
+
+def declares(shape: Shape, path: str) -> bool:
+    """Whether a class has a field at a path."""
+    key = path.rpartition(".")[2]  # `holders` names the records in which the path ends.
+    return path in shape.fields or any(key in shape.records[record].fields for record in shape.holders(path))

@@ -1,0 +1,135 @@
+"""The rules for a class that reads a row as something else than what is stored, as a validator can make it do.
+
+Say that `User` gains a `__post_init__` that lowers the case of `email`, and that a row has "Ann@example.org". The types
+are the same, but two things can go wrong:
+
+- `validator_risks`: the row now reads as "ann@example.org". Another row might not be readable at all.
+- `index_risks`: the servers index the stored JSON, so a lookup of "ann@example.org" misses the row.
+
+We cannot tell from its code what a validator does. So each rule only suspects a whole table, and yields a *risk* with a
+predicate that tries the class on the stored rows. The text of a finding's `change` is hashed into the id that users
+have in `accept=`, so it must never be reworded.
+
+`release.last` is the release that the class is compared with, and `release.own` describes the class in the same form.
+`old` and `new` are one field as those two see it (places.py).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import partial
+from typing import Any
+
+from quorate.replicated.encoding.index_layout import IndexLayout
+from quorate.replicated.encoding.stored_forms import is_converted
+from quorate.replicated.schema.default_values import COMPUTED, has_digests
+from quorate.replicated.schema.findings import Harm, SchemaFinding, repair_advice
+from quorate.replicated.schema.new_release import NewRelease
+from quorate.replicated.schema.places import Place
+from quorate.replicated.schema.registry import parts_of
+from quorate.replicated.schema.risks import SchemaRisk
+from quorate.replicated.schema.validators import OR_PYTHON, validators_of
+
+
+def validator_risks(release: NewRelease, of_types: list[SchemaRisk]) -> Iterator[SchemaRisk]:
+    """A record gains a `__post_init__` that refuses an empty name, or lowers its case.
+
+    These are two risks: a row may fail, or be read as another value. of_types: the risks from `type_risks`.
+    """
+    for field in filter(partial(_has_new_validators, release), release.shape.fields):
+        names = ", ".join(sorted({validator.name for validator in release.declared.validators[field]})) or "none"
+        tests, advice = release.predicates(field), repair_advice(release.shape.fields[field].kind)
+        change = f"its validators ({names}) have changed{OR_PYTHON}"
+        failure = SchemaFinding(
+            field, Harm.UNREADABLE, f"{change}, and refuse a stored value", advice, is_of_table=True
+        )
+        conversion = failure._replace(harm=Harm.MEANING, change=f"{change}, and read a stored value as another one")
+        # A row that fails because of a changed type must not be blamed on the validators.
+        other_causes = [risk.is_shown_by for risk in of_types if risk.field == field and risk.is_shown_by]
+        yield SchemaRisk(failure, field, partial(tests.fails, other_causes))
+        yield SchemaRisk(conversion, field, partial(tests.is_converted, _unchanged_defaults(release, field)))
+
+
+def _has_new_validators(release: NewRelease, field: str) -> bool:
+    """Whether the code that runs when a field's rows are read has changed since the last release.
+
+    We cannot tell for another program, which may well have validators of its own, or for a release up to 0.11.0,
+    which has not noted them.
+    """
+    if not release.is_same_class or release.is_last_of_old_quorate or field not in release.last.shape.fields:
+        return False
+    return release.last.validators.get(field) != release.own.validators.get(field)
+
+
+def _unchanged_defaults(release: NewRelease, field: str) -> list[tuple[Place, Any]]:
+    """Return the defaults in a field's records that are the same as in the last release.
+
+    If a row that lacks such a field reads another value there, a validator has changed it. An empty default is left
+    out, because validators often fill those in. So is each default that we cannot compare with a row's value: one
+    that varies, one that is recorded only as a digest, and one that Pydantic writes in another form.
+    """
+    found = []
+    for old, new in release.common_fields(release.last):
+        default = release.declared.defaults.known.get(new.name)
+        is_unchanged = default == release.last.facts.defaults.get(old.name)
+        if new.table == field and default and is_unchanged and default != COMPUTED and not has_digests(default):
+            found.append((new, default))
+    return [(place, default) for place, default in found if not _has_stored_form(release, place)]
+
+
+def _has_stored_form(release: NewRelease, place: Place) -> bool:
+    """Whether Pydantic writes a field in another form than that in which its default is recorded."""
+    record = release.declared.records[place.record]
+    is_serialized = hasattr(record, "model_dump") and is_converted(record, place.key)
+    return is_serialized or place.name in release.own.text_bytes
+
+
+def index_risks(release: NewRelease) -> Iterator[SchemaRisk]:
+    """The servers have indexed "Ann@example.org", and the class reads and seeks "ann@example.org"."""
+    if not release.is_same_class:
+        return
+    for table, codec in release.declared.codecs.items():
+        if any(_may_miss_rows(release, table, layout) for layout in codec.indexes):
+            change = "an indexed field is read with another value than it is stored with"
+            advice = (
+                "first store the values as this class reads them, with change_rows. If the field or its index is "
+                "new, ship it without the index for that"
+            )
+            finding = SchemaFinding(table, Harm.INDEX, change, advice, is_of_table=True)
+            yield SchemaRisk(finding, table, release.predicates(table).is_missed)
+
+
+def _may_miss_rows(release: NewRelease, table: str, layout: IndexLayout) -> bool:
+    """Whether the table must be read to see if this index has its rows under the values that the class reads.
+
+    The servers index the stored JSON, so the index *misses* a row that the class reads with another value.
+    """
+    if not layout.may_miss:  # The record has no code that could cause that.
+        return False
+    row_type = release.shape.fields[table].of[-1]
+    records = [*row_type.record_names()]
+    # A validator may depend on anything that was edited, so it counts even if the fields are the same.
+    if _validates_indexed_field(release, records, layout):
+        return True
+    return not release.has_same_fields and _has_new_indexed_values(release, table, records, layout)
+
+
+def _validates_indexed_field(release: NewRelease, records: list[str], layout: IndexLayout) -> bool:
+    """Whether a validator gets an indexed field, or a whole record, in which case its `attribute` is ""."""
+    validators = (found for record in records for found in validators_of(release.declared.records[record]))
+    return any(validator.attribute in ("", *layout.names) for validator in validators)
+
+
+def _has_new_indexed_values(release: NewRelease, table: str, records: list[str], layout: IndexLayout) -> bool:
+    """Whether an indexed field has a new type, or a new index has a field with a default factory.
+
+    The servers convert no value to a new type, and they know no default that a factory makes.
+    """
+    keys = {str(part.name) for part in layout.definition.parts}
+    is_new_index = not release.last.has_index(table, parts_of(layout.definition))
+    for old, new in release.places:
+        if new.record in records and new.key in keys:
+            has_new_type = old.type is not None and old.type != new.type
+            if has_new_type or (is_new_index and new.name in release.declared.defaults.factories):
+                return True
+    return False

@@ -24,7 +24,8 @@ The files are:
 - claim_sender.py: sends and retries those requests
 - renewals.py: keeps claims from running out
 - handlers.py: calls the program's handler
-- executors.py: the threads and loops on which handlers run
+- executors.py: runs a handler on a thread or a loop
+- handler_threads.py: the pool of those threads
 - django_connections.py: drops Django's dead and old connections around a job
 - failures.py: whose fault a handler's error is, and when its item is retried
 - suspects.py: finds the item that has killed its process, by running lost items alone
@@ -35,7 +36,10 @@ The files are:
 - shutdown.py: what a stopping consumer does with its jobs
 - draining.py: which jobs a consumer still takes while `run` stops
 - schedules.py: `schedule`, which appends jobs at due times
+- schedule_loops.py: waits for a schedule's due times, and commits
+- schedule_clock.py: the time by which they are due
 - timetable.py: a schedule's record in the store, and when it appends
+- item_identity.py: names a schedule's item alike in each release
 - cron.py: the due times of a cron expression
 - singletons.py: `singleton`
 """

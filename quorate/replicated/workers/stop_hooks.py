@@ -100,9 +100,8 @@ def _wait_for_all(futures: list[Future[None]]) -> None:
 def _ask_to_exit() -> list[Future[None]]:
     """Stop all consumers because the process is ending, and return the futures that it has to wait for."""
     note_exit()
-    stops = [
-        stop for stop in running_stops() if stop.loop.is_running()
-    ]  # On a stopped loop, a consumer would never end.
+    # On a stopped loop, a consumer would never end.
+    stops = [stop for stop in running_stops() if stop.loop.is_running()]
     for stop in stops:
         stop.ask()
     holding = [future for future, pid in _holding.copy().items() if pid == os.getpid()]

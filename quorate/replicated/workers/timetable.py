@@ -32,13 +32,14 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from hashlib import sha256
 from math import inf
-from typing import Annotated, Any, Final, TypeAlias
+from typing import Annotated, Final, TypeAlias
 
 import msgspec
 
 from quorate.key_value import check_key
-from quorate.replicated.encoding.values import ValueCodec, to_json
+from quorate.replicated.encoding.values import ValueCodec
 from quorate.replicated.workers.cron import Cron
+from quorate.replicated.workers.item_identity import ITEM_BYTES_MAX, identity_of
 from storage.kv.messages.commit_protocol import Commit, Fetch, Fetched, KeyedCommit, Write
 from storage.kv.messages.job_keys import locator_key
 from storage.kv.messages.layout import SCHEDULES
@@ -49,8 +50,6 @@ SET_BACK_S: Final = 60
 
 Waiting for it could take years.
 """
-_ITEM_BYTES_MAX: Final = 64 << 10
-"""Items are limited, because `_identity` decodes an item once for each of its parts."""
 
 _Time: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=1 << 36)]
 """Seconds since 1970, well within what a `datetime` can hold."""
@@ -130,9 +129,9 @@ class Timetable:
         self._max_late_s = max_late_s
         self._locator = tag and locator_key(queue, tag)
         """Where the store notes which job with this job key is waiting, or "" without a job key."""
-        if len(self._item) > _ITEM_BYTES_MAX:
+        if len(self._item) > ITEM_BYTES_MAX:
             raise ValueError(
-                f"a schedule's item may have at most {_ITEM_BYTES_MAX >> 10} KiB. Keep the data in a table, and "
+                f"a schedule's item may have at most {ITEM_BYTES_MAX >> 10} KiB. Keep the data in a table, and "
                 "schedule only its key"
             )
         if codec.encode(item) != self._item:
@@ -141,7 +140,7 @@ class Timetable:
                 "schedule and append it. Schedule the item's id instead"
             )
         instance, field, _ = queue.rsplit("/", 2)  # `queue` is "replicated/NAME/INSTANCE/QUEUE/".
-        identity, folder = _identity(codec, self._item), f"{instance}/{SCHEDULES}{field}/"
+        identity, folder = identity_of(codec, self._item), f"{instance}/{SCHEDULES}{field}/"
         # These digests are stored formats, because releases that differed in them would each append during a deploy.
         self.record_key = folder + sha256(cron.text.encode() + b"\n" + identity).hexdigest()[:32]
         self.last_run_key = f"{folder}{sha256(identity).hexdigest()[:32]}.last"
@@ -281,45 +280,3 @@ def _last_run_in(stored: bytes | None) -> LastRun | None:
     with suppress(*UNDECODABLE):
         return _decode_last_run(stored or b"")
     return None
-
-
-def _identity(codec: ValueCodec, raw: bytes) -> bytes:
-    """An item's JSON without what differs between processes and releases: the order of sets and keys, and defaults.
-
-    For example, a release that adds a field with a default must not make the item a new one. To find what does not
-    matter, we try to leave out each field and to sort each list, and keep the change if the JSON still decodes to the
-    same item. So this needs no rule for each kind of class.
-    """
-    item = codec.decode(raw, "")
-    tree = msgspec.json.decode(codec.encode(item))
-
-    def try_as(part: Any, simpler: Any) -> bool:
-        """Replace the contents of a dict or a list inside `tree`, and return whether that still decodes to the item.
-
-        If it does not, the change is undone.
-        """
-        before = part.copy()
-        fill = part.update if isinstance(part, dict) else part.extend
-        part.clear()
-        fill(simpler)
-        with suppress(Exception):  # The validators of the item's class may raise anything.
-            if codec.reads_back(item, codec.from_stored(to_json(tree))):
-                return True
-        part.clear()
-        fill(before)
-        return False
-
-    def simplify(part: Any) -> None:
-        if isinstance(part, dict):
-            for name in sorted(part):
-                if not try_as(part, {key: value for key, value in part.items() if key != name}):
-                    simplify(part[name])
-        elif isinstance(part, list):
-            while part and try_as(part, part[:-1]):  # An object may be stored as an array, with its defaults last.
-                pass
-            for member in part.copy():
-                simplify(member)
-            try_as(part, sorted(part, key=_sorted_json))
-
-    simplify(tree)
-    return _sorted_json(tree)

@@ -7,7 +7,7 @@ import pytest
 
 from quorate import Duplicate, change_rows, consume
 from quorate.replicated.classes import schema_of
-from quorate.replicated.workers.timetable import _identity
+from quorate.replicated.workers.item_identity import identity_of
 from quorate.testing import MemoryClient, check_shape
 from tests.support.waiting import wait_until
 from tests.unit.quorate.replicated.releases import ARRAYS, KINDS, options, release
@@ -209,7 +209,7 @@ def test_a_queue_of_the_same_record_and_a_watch_follow_the_rename(client):
 def test_a_scheduled_item_keeps_its_identity():
     """Otherwise old and new code would both append the job during the rollout."""
     default, item = {"state: State": "state: State = State.OPEN"}, b'{"cents":1,"state":"open","phone":"5"}'
-    old, new = (_identity(release(default | edits).Bank.accounts._codec, item) for edits in ({}, MOBILE))
+    old, new = (identity_of(release(default | edits).Bank.accounts._codec, item) for edits in ({}, MOBILE))
     assert old == new
 
 

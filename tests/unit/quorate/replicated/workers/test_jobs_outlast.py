@@ -14,7 +14,7 @@ import pytest
 
 from quorate import Client, LeaseLost, NoLeader, StoreFull, SyncClient, command, consume
 from quorate.replicated.calls.fence import FENCE
-from quorate.replicated.workers import claims, consumers, executors, full_store, renewals, stops, suspects
+from quorate.replicated.workers import claims, consumers, full_store, handler_threads, renewals, stops, suspects
 from quorate.testing import MemoryClient
 from tests.support.command import ROOT, environment
 from tests.support.consumer import Tally
@@ -481,7 +481,7 @@ async def test_idle_consumers_of_an_async_client_need_one_thread(quorate_servers
 
 
 def test_the_threads_of_a_burst_end(memory, monkeypatch):
-    monkeypatch.setattr(executors, "_IDLE_S", 0.01)
+    monkeypatch.setattr(handler_threads, "_IDLE_S", 0.01)
     tally, threads, together = Tally.on(memory), [], threading.Barrier(24, timeout=DEADLINE_S)
     tally.add(*range(24))
     with consume(tally.jobs, lambda _: threads.append(threading.current_thread()) or together.wait(), concurrency=24):

@@ -17,7 +17,7 @@ from quorate.memory import memory_of
 from quorate.replicated.calls.links import decoded
 from quorate.replicated.encoding.values import ValueCodec
 from quorate.replicated.workers.cron import Cron
-from quorate.replicated.workers.schedules import _InCluster, _Siblings
+from quorate.replicated.workers.schedule_loops import ClusterSchedule, Siblings
 from quorate.replicated.workers.timetable import Timetable
 from quorate.testing import MemoryClient
 from storage.kv.messages.commit_protocol import Fetched
@@ -121,7 +121,7 @@ def test_the_lowest_limit_skips_no_punctual_run(client, reports):
 async def test_one_process_of_a_cluster_reports_a_skipped_run(client, caplog):
     async with client.async_client() as other:
         reports = Reports.on(other)
-        copies = [_InCluster(other, reports.due, timetable(max_late_s=60), _Siblings()) for _ in range(2)]
+        copies = [ClusterSchedule(other, reports.due, timetable(max_late_s=60), Siblings()) for _ in range(2)]
         for step_s, count in ((0, 0), (DAY, 0), (DAY / 2 + 60, 1)):
             client.advance(step_s)
             await asyncio.gather(*(one._catch_up() for one in copies))
@@ -175,7 +175,7 @@ def test_it_goes_on_after_a_lone_servers_clock_was_wrong(client, reports, off_da
 async def test_a_job_that_deletes_its_instance_is_not_appended_again_by_a_late_process(client):
     async with client.async_client() as other:
         reports = Reports.on(other)
-        early, late = (_InCluster(other, reports.due, timetable(), _Siblings()) for _ in range(2))
+        early, late = (ClusterSchedule(other, reports.due, timetable(), Siblings()) for _ in range(2))
         await asyncio.gather(early._catch_up(), late._catch_up())
         for _ in range(2):
             client.advance(DAY)

@@ -19,6 +19,7 @@ from collections.abc import Collection
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from quorate.replicated.encoding.item_sources import item_sources
 from quorate.replicated.encoding.json_trees import (
     Envelope,
     children,
@@ -26,7 +27,6 @@ from quorate.replicated.encoding.json_trees import (
     is_record,
     members,
     omitted,
-    stored_items,
     unwrapped,
     wire_names,
 )
@@ -87,7 +87,7 @@ def decoded_part(value: Any, known: Any, stored: Any) -> DecodedPart:
     # This has the stored tree for each place of `known`. A collection's items may be stored in another order.
     sources: Any = stored
     if objects is not None and isinstance(known, list) and not is_record(value):
-        sources = stored_items(value, objects, known, stored)
+        sources = item_sources(value, objects, known, stored)
     if objects is None or sources is None:
         # We cannot match the items. That matters only if something would be lost, as when a set has merged two records
         # that differ only in unknown fields.

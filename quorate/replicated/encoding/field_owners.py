@@ -16,27 +16,28 @@ cannot tell whose fields are whose, we refuse the command, because a wrong guess
 another.
 
 1. `plan` walks each written row beside its `DecodedPart`, which says how the row was read (decoded_parts.py), and
-   returns an `Addition` for each record that gets fields. In a list, `_pair_items` finds whose place an item has taken.
+   returns an `Addition` for each record that gets fields. In a list, item_pairing.py finds which item was replaced.
 2. `refuse_stray_copies` and `refuse_moved_equals` then check that no new record is a copy of one whose fields would be
    lost.
 
 A *tree* is parsed JSON, a *place* is a name or an index in it, and `children(value, tree)` gives the object that was
-written to each place. A dict counts as a record, because it may be a `TypedDict`.
+written to each place. A dict counts as a record, because it may be a `TypedDict`. A part is *opaque* if a
+serializer has changed its form, so that we cannot tell which of its records has which unknown fields.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from typing import Any
 
 from quorate.replicated.encoding.decoded_parts import DecodedPart, records_in
+from quorate.replicated.encoding.item_pairing import pair_items
 from quorate.replicated.encoding.json_trees import (
     Envelope,
     canonical,
     children,
-    content_of,
     is_record,
     members,
     omitted,
@@ -44,14 +45,16 @@ from quorate.replicated.encoding.json_trees import (
     unwrapped,
 )
 from quorate.replicated.encoding.json_trees import parts_of as objects_in
+from quorate.replicated.encoding.owner_errors import (
+    ADVICE_FOR_COPIES,
+    ADVICE_FOR_WHOLE_ROWS,
+    AmbiguousOwnerError,
+    field_list,
+    why_opaque,
+)
 from quorate.replicated.encoding.record_copies import is_made_from, may_be_copy, suggests_copy
 from quorate.replicated.encoding.value_paths import MissingFields
 from quorate.replicated.encoding.values import SCALARS, ValueCodec
-
-_ADVICE_FOR_COPIES = "change that record in place, or use separate commands to remove, move and replace records"
-_ADVICE_FOR_WHOLE_ROWS = (
-    "read the row and change it in place within the command, or `del` the row first if you want to drop those fields"
-)
 
 
 @dataclass(slots=True)
@@ -82,10 +85,6 @@ class Addition:
     part: DecodedPart
     value: Any
     tree: Any
-
-
-class _AmbiguousOwnerError(Exception):
-    """We cannot tell which record some unknown fields belong to. The text says why, and what to do."""
 
 
 class OwnerSearch:
@@ -124,7 +123,7 @@ class OwnerSearch:
                 before = self._parts.get(id(value))
         try:
             self._visit(write, write.value, tree, before, additions)
-        except _AmbiguousOwnerError as error:
+        except AmbiguousOwnerError as error:
             raise refusal(write, str(error)) from None
         return tree, additions
 
@@ -140,7 +139,7 @@ class OwnerSearch:
                 additions.append(Addition(part, value, tree))
                 return
             if tree:  # An emptied collection has no records left that could own the fields.
-                raise _AmbiguousOwnerError(why_opaque(value))
+                raise AmbiguousOwnerError(why_opaque(value))
         inner = children(value, tree) if isinstance(tree, dict | list) else None
         if inner is None:
             # The value is written as a scalar, or a serializer has changed its form, as from a record to an array. So
@@ -157,7 +156,7 @@ class OwnerSearch:
         # which a new item may inherit.
         earlier = {} if part is None else part.inner
         if part is not None and part.has_unknown and isinstance(tree, list) and not is_record(value):
-            earlier = self._pair_items(value, inner, tree, part)
+            earlier = pair_items(value, inner, tree, part, self._were_read, self._alive)
         for place, item in inner.items():
             if type(item) not in SCALARS or isinstance(tree[place], dict | list):
                 self._visit(write, item, tree[place], earlier.get(place), additions)
@@ -170,7 +169,7 @@ class OwnerSearch:
     def _part_for(self, value: Any, before: DecodedPart | None) -> DecodedPart | None:
         """An object's own part, or else the one that it inherits, or None. before: the part that was at its place."""
         if id(value) in self._in_opaque:
-            raise _AmbiguousOwnerError(why_opaque(value))
+            raise AmbiguousOwnerError(why_opaque(value))
         # Python has only one empty tuple, so its id does not show that it is the one that was read.
         is_shared_constant = isinstance(value, tuple | frozenset) and not value
         if not is_shared_constant:
@@ -188,8 +187,8 @@ class OwnerSearch:
             return before
         # The old record lives on elsewhere. The new one may be a copy of it or a stranger, and we must not guess.
         if before.heritable_fields() and may_be_copy(value, before):
-            raise _AmbiguousOwnerError(
-                f"a new {type(value).__name__} may be a copy of the record that it has displaced; {_ADVICE_FOR_COPIES}"
+            raise AmbiguousOwnerError(
+                f"a new {type(value).__name__} may be a copy of the record that it has displaced; {ADVICE_FOR_COPIES}"
             )
         return None  # The fields have moved away with their record.
 
@@ -250,11 +249,11 @@ class OwnerSearch:
             if id(item) in placed:
                 continue
             if id(item) in self._in_opaque:
-                raise _AmbiguousOwnerError(why_opaque(item))
+                raise AmbiguousOwnerError(why_opaque(item))
             hidden = self._parts.get(id(item))
             if hidden is not None and (hidden.fields or hidden.heritable_fields()):
-                raise _AmbiguousOwnerError(
-                    f"a serializer leaves no place for {_field_list(hidden)} of {type(item).__name__}; run this "
+                raise AmbiguousOwnerError(
+                    f"a serializer leaves no place for {field_list(hidden)} of {type(item).__name__}; run this "
                     "command with a release that knows those fields"
                 )
 
@@ -282,8 +281,8 @@ class OwnerSearch:
                 for part in gone_by_member.get((type(record), name, id(item)), ()):
                     if self._is_stray_copy(write, record, inherited, part):
                         kind = type(record).__name__
-                        why = f"a new {kind} may be a copy of a removed record that had {_field_list(part)}"
-                        raise refusal(write, f"{why}; {_ADVICE_FOR_COPIES}")
+                        why = f"a new {kind} may be a copy of a removed record that had {field_list(part)}"
+                        raise refusal(write, f"{why}; {ADVICE_FOR_COPIES}")
 
     def _is_stray_copy(self, write: RowWrite, record: Any, inherited: DecodedPart | None, gone: DecodedPart) -> bool:
         """Whether a new record may be a copy of the record `gone`, without getting its unknown fields.
@@ -314,8 +313,8 @@ class OwnerSearch:
                 continue
             part = lost[write.key].get((type(record), canonical(tree)))
             if part:
-                why = f"a new {type(record).__name__} equals a record in another place that had {_field_list(part)}"
-                raise refusal(write, f"{why}; {_ADVICE_FOR_WHOLE_ROWS}")
+                why = f"a new {type(record).__name__} equals a record in another place that had {field_list(part)}"
+                raise refusal(write, f"{why}; {ADVICE_FOR_WHOLE_ROWS}")
 
     def _orphans(self, part: DecodedPart) -> Iterator[DecodedPart]:
         """The orphans in a part, at any depth."""
@@ -323,171 +322,6 @@ class OwnerSearch:
             yield part
         for inner in part.inner.values():
             yield from self._orphans(inner)
-
-    # --- the items of a list, tuple or set ----------------------------------------------------------------------------
-
-    def _pair_items(
-        self, value: Any, items: dict[Any, Any], tree: list[Any], part: DecodedPart
-    ) -> dict[Any, DecodedPart]:
-        """The part that each new item of a list, tuple or set takes the place of.
-
-        A position alone does not tell, because the method may have inserted, removed or sorted items too. Suppose that
-        the row `rows[k]` is the list `items` of `Item("aa")` and `Item("bb")`, whose unknown serials are 1 and 2:
-
-            edit                                              serials   why
-            items.reverse()                                   2, 1      No item is new.
-            items[0] = Item("cc")                             1, 2      Only one item has left, and none has moved.
-            items.pop(0); items.append(Item("cc"))            2, none   The positions have shifted.
-            items[:] = deepcopy(items[::-1])                  2, 1      `_pair_equal`
-            items[:] = [replace(i, count=5) for i in items]   1, 2      `_pair_by_position`
-            items[:] = [Item("cc"), Item("dd")]               refused   `_pair_by_position` finds a tie.
-            rows[k] = [Item("cc")]                            refused   `_refuse_changed_copies`
-
-        items, tree: the collection's present objects by their places, and its new JSON. part: how it was read.
-        """
-        items = {place: unwrapped(item) for place, item in items.items()}
-        present = {id(item) for item in items.values()}
-        # These old items have left this collection. They may still be alive in another place.
-        left = {place: inner for place, inner in part.inner.items() if id(inner.value) not in present}
-        had_unknown_keys = any(map(_has_unknown_keys, left.values()))
-        new = [place for place, item in items.items() if self._can_inherit(item, counts_collections=had_unknown_keys)]
-        if not new or not any(inner.has_unknown for inner in left.values()):
-            return {}  # There is no heir, or nothing to inherit.
-        # The collection keeps its places if it has an order and its old length, and each remaining item is where it
-        # was.
-        keeps_places = (
-            not isinstance(value, set | frozenset)
-            and len(tree) == len(part.known)
-            and all(place in left or items[place] is inner.value for place, inner in part.inner.items())
-        )
-        is_named_tuple = hasattr(value, "_fields")
-        if keeps_places and (len(left) == 1 or tree == part.known or is_named_tuple):
-            # The positions are reliable: only one item has left, as after `items[2] = replace(items[2], done=True)`, or
-            # the JSON is as it was, or each position is a field with a name.
-            return left
-        if not any(map(self._has_orphans, left.values())):
-            return {}  # The old items have moved elsewhere, with their fields.
-
-        # We pair the new items with the gone ones: the equal items first, and then the rest by their positions.
-        gone = {place: inner for place, inner in left.items() if id(inner.value) not in self._alive}
-        found = _pair_equal({place: (items[place], tree[place]) for place in new}, gone, keeps_places)
-        taken = set(found.values())
-        unpaired_old = {place: inner for place, inner in gone.items() if inner not in taken}
-        unpaired_new = {place: items[place] for place in new if place not in found}
-        if keeps_places:
-            return found | self._pair_by_position(unpaired_new, tree, unpaired_old)
-        is_all_new = id(value) not in self._were_read and self._were_read.isdisjoint(present)
-        if is_all_new:
-            self._refuse_changed_copies(value, unpaired_new.values(), unpaired_old.values())
-        return found
-
-    def _refuse_changed_copies(self, collection: Any, new: Iterable[Any], gone: Iterable[DecodedPart]) -> None:
-        """Refuse a wholly new collection if one of its items may be a changed copy of an orphan.
-
-        Such a collection may have been edited in a browser. A changed item then has no object in common with its
-        original, so `refuse_stray_copies` would not notice that it is a copy.
-        """
-        lost_classes = {type(part.value) for part in gone if self._has_orphans(part)}
-        if any(type(item) in lost_classes for item in new):
-            raise _AmbiguousOwnerError(
-                f"a new {type(collection).__name__} has items that may be changed copies of the old items; "
-                f"{_ADVICE_FOR_WHOLE_ROWS}"
-            )
-
-    def _pair_by_position(
-        self, new: dict[Any, Any], tree: list[Any], gone: dict[Any, DecodedPart]
-    ) -> dict[Any, DecodedPart]:
-        """Pair each new item with the old one at its position, if it resembles that one more than any other."""
-        found = {}
-        for place, item in new.items():
-            candidates = [part for part in gone.values() if type(part.value) is type(item)]
-            if not any(map(self._has_orphans, candidates)):
-                continue
-            # `own` is the old item at this position. If it is missing or of another class, any candidate beats it.
-            own = gone.get(place)
-            likeness = _likeness(tree[place], own) if own in candidates else -1
-            if any(_likeness(tree[place], part) >= likeness for part in candidates if part is not own):
-                raise _AmbiguousOwnerError(
-                    "several items of a list were replaced together, so it is unclear which old item each one "
-                    f"replaces; {_ADVICE_FOR_COPIES}"
-                )
-            assert own is not None, "any candidate would have beaten a likeness of -1"
-            found[place] = own
-        return found
-
-    def _can_inherit(self, item: Any, *, counts_collections: bool) -> bool:
-        """Whether an item is a new record or holds one.
-
-        counts_collections: whether a new dict or list counts too. Most dicts are no `TypedDict`, so they count only if
-            a gone dict had unknown keys, or a gone part was opaque.
-        """
-        if type(item) in SCALARS or id(item) in self._were_read:
-            return False
-        new = (inner for inner in objects_in(item) if id(inner) not in self._were_read)
-        return any(counts_collections or (is_record(inner) and not isinstance(inner, dict)) for inner in new)
-
-    def _has_orphans(self, part: DecodedPart) -> bool:
-        """Whether a part has unknown fields, at any depth, whose record is gone."""
-        if not part.has_unknown or id(part.value) in self._alive:
-            return False
-        return bool(part.heritable_fields()) or part.is_opaque or any(map(self._has_orphans, part.inner.values()))
-
-
-def _has_unknown_keys(part: DecodedPart) -> bool:
-    """Whether a dict or a collection, at any depth, has something unknown that belongs to no record in it."""
-    is_owner = part.is_opaque or (isinstance(part.value, dict) and bool(part.fields))
-    return is_owner or any(map(_has_unknown_keys, part.inner.values()))
-
-
-def _pair_equal(
-    new: dict[Any, tuple[Any, Any]], gone: dict[Any, DecodedPart], keeps_places: bool
-) -> dict[Any, DecodedPart]:
-    """Pair new items with the equal ones that are gone, as after a deep copy. Returns the old part for each place.
-
-    new: the object and the tree of each new item, by its place.
-    """
-    # Group the old parts and the new places by class and content, so that each group has items that look alike.
-    old: dict[tuple[type, bytes], list[DecodedPart]] = defaultdict(list)
-    for part in gone.values():
-        old[type(part.value), content_of(part.value, part.known)].append(part)
-    places: dict[tuple[type, bytes], list[Any]] = defaultdict(list)
-    for place, (item, tree) in new.items():
-        places[type(item), content_of(item, tree)].append(place)
-    found: dict[Any, DecodedPart] = {}
-    for content, heirs in places.items():
-        parts = old.get(content, [])
-        # Among equal items, any pairing will do if their unknown fields are equal too, or if none has moved.
-        have_stayed = keeps_places and [gone.get(place) for place in heirs] == parts
-        pairing_matters = len(heirs) > len(parts) or any(part.stored != parts[0].stored for part in parts)
-        if pairing_matters and not have_stayed and any(part.has_unknown for part in parts):
-            raise _AmbiguousOwnerError(f"items that look alike were replaced by copies; {_ADVICE_FOR_COPIES}")
-        found.update(zip(heirs, parts, strict=False))
-    return found
-
-
-def _likeness(tree: Any, part: DecodedPart | None) -> int:
-    """The number of fields in which a new item equals an old one."""
-    known = None if part is None else part.known
-    if isinstance(tree, dict) and isinstance(known, dict):
-        return sum(name in known and known[name] == item for name, item in tree.items())
-    if isinstance(tree, list) and isinstance(known, list):
-        return sum(item == other for item, other in zip(tree, known, strict=False))
-    return 0
-
-
-def _field_list(part: DecodedPart) -> str:
-    """A record's unknown fields, for a message. Those of an array have no names."""
-    if not isinstance(part.stored, dict):
-        return "further fields"
-    return f"{', '.join(map(repr, part.heritable_fields() or part.fields)):.80}"
-
-
-def why_opaque(value: Any) -> str:
-    """The reason for refusing a value whose unknown fields we cannot assign to its records."""
-    return (
-        f"the stored form of a {type(value).__name__} does not show which record each field belongs to; leave the "
-        "value unchanged, or run this command with a release that knows those fields"
-    )
 
 
 def refusal(write: RowWrite, why: str) -> TypeError:

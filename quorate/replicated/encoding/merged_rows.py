@@ -19,11 +19,9 @@ from typing import Any
 import msgspec
 
 from quorate.replicated.encoding.decoded_parts import DecodedPart, array_length, records_in
-from quorate.replicated.encoding.field_owners import Addition, RowWrite, refusal, why_opaque
-from quorate.replicated.encoding.json_trees import (
-    parse,
-    read_as,
-)
+from quorate.replicated.encoding.field_owners import Addition, RowWrite, refusal
+from quorate.replicated.encoding.json_trees import parse, read_as
+from quorate.replicated.encoding.owner_errors import why_opaque
 from quorate.replicated.encoding.values import to_json
 
 type _FieldFilter = Callable[[tuple[type, Any]], bool]

@@ -9,7 +9,8 @@ the command's *own* rows, which it keeps as objects, with the rows of the store'
 2. `_open_sources` takes the own rows in the range, here Ann, and the store's rows without the own ones, here Bob.
 3. `_merged` yields the two in order, and leaves out a row that the loop's body has moved away in the meantime.
 
-A query changes nothing, and so has no own rows. `page` and `find_few` are shortcuts for it.
+A query changes nothing, and so has no own rows. `page` and `find_few` are shortcuts for it. The last three sections
+build on the same steps: ranges over the items of a list, counts, and the searches for duplicates and missed rows.
 
 Both sources are ordered by *sort keys* such as `<index>/spro#ann`, which have an *entry* that spells the indexed values
 and then the row's key. A *span* is a range of sort keys. In an index on a list (`layout.has_list`), a row has an entry
@@ -21,14 +22,15 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from heapq import merge
-from itertools import chain, compress, filterfalse, groupby, islice
-from operator import is_, is_not, ne
+from itertools import chain, filterfalse, groupby, islice
+from operator import ne
 from types import FrameType
 from typing import Any
 
 from quorate.replicated.encoding.index_layout import IndexLayout
 from quorate.replicated.encoding.layout import KeyCodec
 from quorate.replicated.encoding.values import ValueCodec
+from quorate.replicated.tables.change_finder import ChangeFinder, is_replaced
 from quorate.replicated.tables.list_ranges import ListRange
 from quorate.replicated.tables.rows import ABSENT, Rows
 from quorate.replicated.transactions.columns import RowOrigin
@@ -39,9 +41,7 @@ from storage.kv.messages.commit_protocol import Range
 from storage.kv.messages.index_entries import has_none
 
 _FEW_ROWS = 16
-"""Up to this many own rows are compared one by one at each lookup. For more, a `_ChangeFinder` is quicker."""
-_COMPARED_ROWS_MAX = 400
-"""Beyond this many rows, it is quicker to find out which ones the method still refers to, and to compare only those."""
+"""Up to this many own rows are compared one by one at each lookup. For more, a `ChangeFinder` is quicker."""
 
 
 class RunIndex:
@@ -83,7 +83,7 @@ class RunIndex:
         """
         self._before: IndexOverlay | None = None
         """The sort keys that the own rows had before the run. A count subtracts them from the store's number."""
-        self._changes: _ChangeFinder | None = None
+        self._changes: ChangeFinder | None = None
         """Finds the own rows that have changed, once there are more than _FEW_ROWS."""
         self._rows_seen = 0
         """How many of the run's first rows it has placed, or has passed over because they are of other tables."""
@@ -114,7 +114,7 @@ class RunIndex:
         own, others = self._open_sources(span, reverse=reverse, wanted=wanted)
         rows, run = self.rows, self.rows.reader()
         is_computed_find = self.layout.is_computed and value is not ABSENT
-        skip = len(self.stored.table)
+        prefix_length = len(self.stored.table)
         for sort_key, key, raw in merge(others, own, reverse=reverse) if own else others:
             if self.layout.has_list:  # The row must still have this very item, so we narrow the span to its sort key.
                 span = sort_key, sort_key + "\0"
@@ -123,7 +123,7 @@ class RunIndex:
             is_own = rows.is_command and (not raw or rows.keeps(key) or key in run.writes)
             if is_own and not self._is_in(span, key, rows.value(key)):
                 continue
-            decoded_key, record = self.keys.decode(key, skip), rows.get_found(key, self.codec, raw)
+            decoded_key, record = self.keys.decode(key, prefix_length), rows.get_found(key, self.codec, raw)
             needs_check = is_computed_find or rows.has_missed_rows
             if not needs_check or self._is_in(span, key, record, value):
                 yield sort_key, (decoded_key, record)
@@ -170,7 +170,7 @@ class RunIndex:
         if len(self._ranks) <= _FEW_ROWS:
             self.follow_rows(self.values)
         else:
-            self._changes = self._changes or _ChangeFinder(self.rows, self.stored.table, self.layout)
+            self._changes = self._changes or ChangeFinder(self.rows, self.stored.table, self.layout)
             self.follow_rows([key for key in self._changes.take() if key in self.values])
         if len(self._ranks) < len(self.values):  # All rows that are new since the last lookup get the same rank.
             self._ranks.update(dict.fromkeys(self._own_keys_after(len(self._ranks)), len(self._ranks)))
@@ -178,7 +178,7 @@ class RunIndex:
     def follow_rows(self, suspects: Iterable[str]) -> None:
         """Move each of the own rows `suspects` whose value has changed, and place the rows that are new to the run."""
         values, table = self.values, self.stored.table
-        differs = _is_replaced if self.layout.needs_identity else ne
+        differs = is_replaced if self.layout.needs_identity else ne
         for key in suspects:
             value, now = values[key], self.value_at(key)
             if now is not value and differs(now, value):
@@ -232,7 +232,7 @@ class RunIndex:
         """
         if cached := self._list_entries.get(key):
             cached_value, cached_entries = cached
-            if not _is_replaced(value, cached_value):
+            if not is_replaced(value, cached_value):
                 return cached_entries
         try:
             entries = {} if value is ABSENT else self.layout.entries(value)
@@ -283,11 +283,11 @@ class RunIndex:
 
     def _decoded(self, found: list[tuple[str, bytes]], span: Range, value: Any) -> Iterator[tuple[Any, Any]]:
         """Yield the items for `find_few`, with the same checks as in `_merged`."""
-        rows, skip, is_computed = self.rows, len(self.stored.table), self.layout.is_computed
+        rows, prefix_length, is_computed = self.rows, len(self.stored.table), self.layout.is_computed
         for key, raw in found:
             if not rows.is_open:
                 rows.reader()
-            decoded_key, record = self.keys.decode(key, skip), rows.get_found(key, self.codec, raw)
+            decoded_key, record = self.keys.decode(key, prefix_length), rows.get_found(key, self.codec, raw)
             needs_check = is_computed or rows.has_missed_rows
             if not needs_check or self._is_in(span, key, record, value):
                 yield decoded_key, record
@@ -299,7 +299,7 @@ class RunIndex:
 
         span: the part of the range that follows a page's cursor.
         """
-        rows, skip = self.rows, len(self.stored.table)
+        rows, prefix_length = self.rows, len(self.stored.table)
         own, others = self._open_sources(span, reverse=reverse, wanted=wanted)
         # A row comes only once, at its *place*, which is the lowest of its sort keys in the whole range. We pick that
         # for the own rows here, and `listed.once` does it for the store's rows.
@@ -311,7 +311,7 @@ class RunIndex:
             is_own = rows.is_command and (not raw or rows.keeps(key) or key in run.writes)
             if is_own and not listed.is_on_page(span, self._sort_keys(key, rows.value(key))):
                 continue
-            decoded_key, record = self.keys.decode(key, skip), rows.get_found(key, self.codec, raw)
+            decoded_key, record = self.keys.decode(key, prefix_length), rows.get_found(key, self.codec, raw)
             if not rows.has_missed_rows or listed.is_on_page(span, self._sort_keys(key, record)):
                 yield decoded_key, record
                 rows.reader()  # This raises if the loop has outlived its method.
@@ -412,90 +412,3 @@ class RunIndex:
                 yield self.keys.decode(key, len(table))
                 # The loop's body may have assigned rows, of which the transaction must hear before the scan goes on.
                 self.rows.flushed()
-
-
-class _ChangeFinder:
-    """Finds the rows whose indexed attributes may have changed, among many that a run keeps.
-
-    Nothing reports a change in place, so each lookup has to compare them all. Built-in functions do that for one
-    attribute of all rows at once, and only an attribute that is a list costs Python code for each row. Among very many
-    rows, it leaves out those that the method no longer refers to, which cannot change until it reads them again.
-    """
-
-    def __init__(self, rows: Rows, table: str, layout: IndexLayout) -> None:
-        self._rows, self._table, self._layout = rows, table, layout
-        self._records: dict[str, Any] = {}
-        """The rows that are compared, by their keys."""
-        self._columns = [(getter, dict[str, Any]()) for getter in layout.getters]
-        """For each indexed attribute, its getter and the value that it last had in each row, in the order of
-        `_records`."""
-        if rows.reassigned is None:
-            rows.reassigned = []
-        self._reassigned = rows.reassigned
-        """The list to which `Rows` adds each key whose object is replaced or deleted, and each that joins or leaves
-        `still_held`. It does so only once the list exists."""
-        self._rows_seen = self._reassigned_seen = 0
-        """How many of the run's rows, and how many keys of `_reassigned`, `take` has already looked at."""
-        self._is_selective = False
-        """Whether it compares only the rows that the method still holds."""
-
-    def take(self) -> list[str]:
-        """Return the keys of the table's rows that may have come, gone or changed since the last call.
-
-        The result has the rows that the run has newly used, those in `_reassigned`, and those in which an indexed
-        attribute is another object than before. It may have a key twice.
-        """
-        self._is_selective |= len(self._records) > _COMPARED_ROWS_MAX
-        held = self._rows.still_held() if self._is_selective else None
-        keys = self._rows.keys_after(self._rows_seen)
-        self._rows_seen += len(keys)
-        keys = [key for key in keys + self._reassigned[self._reassigned_seen :] if key.startswith(self._table)]
-        self._reassigned_seen = len(self._reassigned)
-        try:
-            # A whole column is compared at once, by built-in functions. Usually `!=` shows that nothing has changed.
-            # Otherwise we pick the rows by identity. We always do so if the layout `needs_identity`, because `!=`
-            # overlooks some changes, as between two datetimes in the hour that repeats in autumn. The getter of a list
-            # makes a new tuple each time, so that column is compared by its items.
-            for position, (getter, column) in enumerate(self._columns):
-                now = [*map(getter, self._records.values())]
-                if self._layout.needs_identity or now != [*column.values()]:
-                    differs = _is_replaced if position == self._layout.definition.list_at else is_not
-                    keys += compress(column, map(differs, now, column.values()))
-        except AttributeError:  # A record lacks an attribute, which the method may yet set. We report all rows.
-            keys += self._records
-        for key in keys:
-            # A row that the method has let go is dropped from the columns until it reads the row again.
-            may_change = held is None or key in held
-            self._remember(key, self._rows.value(key) if may_change else ABSENT)
-        return keys
-
-    def kept_record(self, key: str) -> Any:
-        """The object that was last seen in a row, or None."""
-        return self._records.get(key)
-
-    def _remember(self, key: str, record: Any) -> None:
-        if record is ABSENT:
-            self._records.pop(key, None)
-            for _, column in self._columns:
-                column.pop(key, None)
-            return
-        self._records[key] = record
-        for getter, column in self._columns:
-            try:
-                column[key] = getter(record)
-            except AttributeError:
-                column[key] = ABSENT
-
-
-def _is_replaced(value: Any, earlier: Any) -> bool:
-    """Whether an indexed value is made of other objects than before.
-
-    The value of an index on a list or on several attributes is a new tuple at each look, so we compare its items.
-    """
-    if type(value) is not tuple or type(earlier) is not tuple:
-        return value is not earlier
-    if len(value) != len(earlier):
-        return True
-    if all(map(is_, value, earlier)):  # This is the usual case, and needs no Python call for each part.
-        return False
-    return any(map(_is_replaced, value, earlier))

@@ -1,9 +1,13 @@
 """`UniqueRunIndex`: raises `Duplicate` when a command gives two rows the same value of a unique index.
 
-The servers refuse such a commit too (storage/kv/tables/unique.py). But a method wants the error at the assignment,
-where it can catch it. So `users[2] = User("ann@example.org")` looks that address up, among the run's own rows and in
-the store. A change in place cannot be seen when it happens, so `finish` checks the remaining rows at the end of the
-run.
+The servers refuse such a commit too (storage/kv/tables/unique.py), but a method wants the error at the assignment,
+where it can catch it. For `users[2] = User("ann@example.org")`, this happens:
+
+1. The table calls `check` on each of its unique indexes. That looks the address up among the run's own rows and in the
+   store, and raises if row 1 has it. It changes nothing, so a duplicate in one index leaves all of them as they were.
+2. The table puts the record into its row, and calls `assigned`, so that the next `check` sees the address.
+3. A change in place, such as `users[2].email = "bob@example.org"`, cannot be seen when it happens. So at the end of the
+   run, `finish` calls `check` for the written rows that may still collide.
 
 The index spells a value as an *entry*, and a row with a list has one for each item. Two rows must not share an entry,
 with three exceptions:
@@ -11,9 +15,6 @@ with three exceptions:
 - Rows that shared an entry before the run may keep it, or else an old duplicate could never be changed.
 - Rows that are assigned together, by `update`, may swap their entries.
 - Any number of rows may have None, as in SQL. `layout.counts_as_unique` is False for such a value.
-
-For an assignment, the table calls `check` on each of its unique indexes, then puts the records into their rows, and
-then calls `assigned`. So a duplicate in one index leaves all of them as they were.
 """
 
 from __future__ import annotations
@@ -52,26 +53,18 @@ class UniqueRunIndex(RunIndex):
     In the methods, `run` is the transaction, and `run.before(key)` is a row's JSON without the run's writes.
     """
 
-    __slots__ = ("_has_found_holder", "_settled")
+    __slots__ = ("_has_found_holder", "_known_unique")
 
     def __init__(self, rows: Rows, table: str, keys: KeyCodec, codec: ValueCodec, layout: IndexLayout) -> None:
         super().__init__(rows, table, keys, codec, layout)
-        self._settled: set[str] = set()
+        self._known_unique: set[str] = set()
         """The rows that were alone when they were assigned, and have not changed since. `finish` skips them, because
         any later row with the same entry is checked itself."""
         self._has_found_holder = False
-        """Whether `_check_others` has ever found a row with the entry that it looked up. Until then, no row has taken
-        over another's entry, so `_check_takers` is not needed."""
+        """Whether `_check_holders` has ever found a row with the entry that it looked up. Until then, no row has taken
+        over another's entry, so `_check_not_taken_over` is not needed."""
 
-    def place(self, key: str) -> None:
-        """Move a row that has changed, which then has to be checked again."""
-        super().place(key)
-        self._settled.discard(key)
-
-    def forget(self, key: str) -> None:
-        """Drop a row that a savepoint has undone."""
-        super().forget(key)
-        self._settled.discard(key)
+    # --- the three steps ----------------------------------------------------------------------------------------------
 
     def check(self, records: dict[str, Any]) -> list[_CheckedRow]:
         """Raise Duplicate if these records, at these keys, would give a row a value that another one has.
@@ -84,7 +77,7 @@ class UniqueRunIndex(RunIndex):
         for key, record in records.items():
             indexed = self.value_of(record)  # With a list, that is the whole list, and each `value` is an item.
             entries = self.entries_of(key, indexed)
-            is_alone = bool(entries)  # A row without entries stays unsettled, so that `finish` can refuse it.
+            is_alone = bool(entries)  # `finish` has to see a row without entries, because it may refuse it.
             old_entries = None  # Those from before the run, which are worked out when they are first needed.
             for entry, value in entries.items():
                 if not self.layout.counts_as_unique(value):
@@ -97,13 +90,55 @@ class UniqueRunIndex(RunIndex):
                 if entry in old_entries:  # The row keeps its stored entry, which needs no lookup.
                     is_alone = False
                 else:
-                    is_alone &= self._check_others(key, value, entry, records)
+                    is_alone &= self._check_holders(key, value, entry, records)
                 if self._has_found_holder:
-                    self._check_takers(value, entry, records)
+                    self._check_not_taken_over(value, entry, records)
             checked.append((key, indexed, entries, is_alone))
         return checked
 
-    def _check_others(self, key: str, value: Any, entry: str, together: dict[str, Any]) -> bool:
+    def assigned(self, checked: list[_CheckedRow]) -> None:
+        """Note that the records which `check` has passed are in their rows."""
+        for key, value, entries, is_alone in checked:
+            self.values[key] = value
+            self.own.set(key, entries)
+            if is_alone:
+                self._known_unique.add(key)
+            else:
+                self._known_unique.discard(key)
+
+    def finish(self) -> None:
+        """At the end of the run, check the rows that the run has written, which it may have changed in place."""
+        self.follow_rows(self.values)  # Through `place`, each changed row leaves `_known_unique`.
+        run, known_unique = self.rows.reader(), self._known_unique
+        if self.layout.is_computed:  # A serializer or a property decides the stored form, which may collide too.
+            self._check_stored_forms()
+        if len(known_unique) == len(self.values):
+            return
+        unchecked = [key for key in self.values if key not in known_unique and key in run.writes]
+        for key in unchecked:
+            # A value that cannot be indexed has no entry, and would escape the check. We refuse such a row unless it
+            # was already stored without one. An empty list has no entry either, but `entries` does not raise for that.
+            if not self.own.sort_keys[key] and self.values[key] is not ABSENT:
+                before = run.before(key)
+                was_unindexable = isinstance(before, bytes) and self.layout.definition.entries(before) is None
+                if not was_unindexable:
+                    self.layout.entries(self.values[key])  # It raises why no lookup would find the row.
+        if unchecked:
+            self.check({key: self.rows.value(key) for key in unchecked})
+
+    def place(self, key: str) -> None:
+        """Move a row that has changed, which then has to be checked again."""
+        super().place(key)
+        self._known_unique.discard(key)
+
+    def forget(self, key: str) -> None:
+        """Drop a row that a savepoint has undone."""
+        super().forget(key)
+        self._known_unique.discard(key)
+
+    # --- the other rows that have an entry ----------------------------------------------------------------------------
+
+    def _check_holders(self, key: str, value: Any, entry: str, together: dict[str, Any]) -> bool:
         """Raise Duplicate if another row has the entry that the row at `key` is to get.
 
         together: the records that are being assigned together, including this one. Their old entries do not count.
@@ -112,7 +147,7 @@ class UniqueRunIndex(RunIndex):
         assignment, but it may take the entry back by a change in place, so the result is then False.
         """
         # If the servers cannot keep the index, the lookup scans the table. In a large one, the value goes unchecked.
-        if self.layout.is_scanned and self._is_too_long_to_scan():
+        if self.layout.is_scanned and self._is_too_large_to_scan():
             return False
         rows, run, span = self.rows, self.rows.reader(), self.stored.span(entry)
         if run.runs_once:
@@ -120,8 +155,9 @@ class UniqueRunIndex(RunIndex):
             # assignment of a loop, this lookup's fetch also looks up the values that the loop is likely to assign next.
             rows.expect_unique_values(self.origin, self.layout, value, span)
         is_alone = True
+        # The own holders get the form of the store's, with b"" for their JSON. The two conditions only save time.
         placed = self.own.between(*span) if self.own.sort_keys else ()
-        own = [(sort_key, other, b"") for sort_key, other in placed] if placed else ()  # They need no stored JSON.
+        own = [(sort_key, other, b"") for sort_key, other in placed] if placed else ()
         # We go through the own rows with this entry, and then through the store's. `holders` may guess that the store
         # has none, which is checked before the call ends.
         for _, other, raw in chain(own, run.reads_of(self.stored).holders(run, span)):
@@ -154,10 +190,10 @@ class UniqueRunIndex(RunIndex):
         except TypeError:
             return False
 
-    def _check_takers(self, value: Any, entry: str, together: dict[str, Any]) -> None:
+    def _check_not_taken_over(self, value: Any, entry: str, together: dict[str, Any]) -> None:
         """Raise Duplicate if the run has newly given this entry to another row.
 
-        `check` and `_check_others` let a row keep the entry that it had before the run. But suppose that a command
+        `check` and `_check_holders` let a row keep the entry that it had before the run. But suppose that a command
         changes Ann's address, gives the old one to Bob, and then gives it to Ann again. That has to raise.
         """
         for _, other in self.own.between(*self.stored.span(entry)):
@@ -179,35 +215,17 @@ class UniqueRunIndex(RunIndex):
         """Whether both rows had this entry before the run. Such an old duplicate may stay."""
         return self._had_before_run(key, entry) and self._had_before_run(other, entry)
 
-    def assigned(self, checked: list[_CheckedRow]) -> None:
-        """Note that the records which `check` has passed are in their rows."""
-        for key, value, entries, is_alone in checked:
-            self.values[key] = value
-            self.own.set(key, entries)
-            if is_alone:
-                self._settled.add(key)
-            else:
-                self._settled.discard(key)
-
-    def finish(self) -> None:
-        """At the end of the run, check the rows that the run has written, which it may have changed in place."""
-        self.follow_rows(self.values)  # This calls `place` for each row that has changed, and so unsettles it.
-        run, settled = self.rows.reader(), self._settled
-        if self.layout.is_computed:  # A serializer or a property decides the stored form, which may collide too.
-            self._check_stored_forms()
-        if len(settled) == len(self.values):
-            return
-        unchecked = [key for key in self.values if key not in settled and key in run.writes]
-        for key in unchecked:
-            # A value that cannot be indexed has no entry, and would escape the check. We refuse such a row unless it
-            # was already stored without one. An empty list has no entry either, but `entries` does not raise for that.
-            if not self.own.sort_keys[key] and self.values[key] is not ABSENT:
-                before = run.before(key)
-                was_unindexable = isinstance(before, bytes) and self.layout.definition.entries(before) is None
-                if not was_unindexable:
-                    self.layout.entries(self.values[key])  # It raises why no lookup would find the row.
-        if unchecked:
-            self.check({key: self.rows.value(key) for key in unchecked})
+    def _duplicate(self, other: str, value: Any, hint: str = "") -> Duplicate:
+        try:
+            key = self.keys.decode(other, len(self.stored.table))
+        except TypeError:  # Another program has written a key of another type, so we report its text.
+            key = other[len(self.stored.table) :]
+        case = ", ignoring case" if any("caseless" in part.kind for part in self.layout.definition.parts) else ""
+        return Duplicate(
+            f"{self.layout.label} is unique, and another row already has {value!r:.80}{case}{hint}",
+            self.layout.names,
+            key,
+        )
 
     # --- rare cases: values whose stored form the class computes ------------------------------------------------------
 
@@ -223,13 +241,15 @@ class UniqueRunIndex(RunIndex):
         """
         run, stored = self.rows.reader(), self.stored
         first_with_entry: dict[str, str] = {}
-        missed: dict[str, Any] = {}  # the new values of the rows for which the servers will have no entry
+        unindexed: dict[str, Any] = {}  # the new values of the rows for which the servers will have no entry
         for key, value in self.values.items():
             if key not in run.writes or value is ABSENT or not self.layout.counts_as_unique(value):
                 continue
             value_entries, json_entries = self.entries_of(key, value), stored.entries(run.writes[key])
             if not json_entries:
-                missed |= {entry: item for entry, item in value_entries.items() if not self._had_before_run(key, entry)}
+                unindexed |= {
+                    entry: item for entry, item in value_entries.items() if not self._had_before_run(key, entry)
+                }
             for entry in json_entries:
                 item = value_entries.get(entry, value)
                 if not self.layout.counts_as_unique(item):
@@ -238,11 +258,11 @@ class UniqueRunIndex(RunIndex):
                 if first != key and not self._shared_before_run(first, key, entry):
                     raise self._duplicate(first, item)
                 if entry not in value_entries:  # `check` looks up only the entries of the value.
-                    self._check_stored_form(key, item, entry)
-        if missed:
-            self._check_by_scan(missed)
+                    self._check_json_entry(key, item, entry)
+        if unindexed:
+            self._check_by_scan(unindexed)
 
-    def _check_stored_form(self, key: str, value: Any, entry: str) -> None:
+    def _check_json_entry(self, key: str, value: Any, entry: str) -> None:
         """Raise Duplicate if a row that the run has not written is stored with the entry that this row will get."""
         run = self.rows.reader()
         self._warn_of_form("misses rows, because the same value can be stored in different forms")
@@ -262,7 +282,7 @@ class UniqueRunIndex(RunIndex):
                     if key not in run.writes and entry in values:
                         raise self._duplicate(key, values[entry])
 
-    def _is_too_long_to_scan(self) -> bool:
+    def _is_too_large_to_scan(self) -> bool:
         """Whether the table is too large for a commit to validate a scan of it. If so, this logs a warning."""
         run, table = self.rows.reader(), self.stored.table
         if run.count(table, prefix_end(table)) <= _SCANNED_ROWS_MAX:
@@ -275,15 +295,3 @@ class UniqueRunIndex(RunIndex):
 
     def _warn_of_form(self, problem: str) -> None:
         self.layout.warn(f"{problem}. Copy the value into a plain field, and index that field instead")
-
-    def _duplicate(self, other: str, value: Any, hint: str = "") -> Duplicate:
-        try:
-            key = self.keys.decode(other, len(self.stored.table))
-        except TypeError:  # Another program has written a key of another type, so we report its text.
-            key = other[len(self.stored.table) :]
-        case = ", ignoring case" if any("caseless" in part.kind for part in self.layout.definition.parts) else ""
-        return Duplicate(
-            f"{self.layout.label} is unique, and another row already has {value!r:.80}{case}{hint}",
-            self.layout.names,
-            key,
-        )

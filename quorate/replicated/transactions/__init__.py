@@ -19,7 +19,8 @@ The other files only save requests, so a wrong prediction costs time and never c
 - prefetch.py: predicts the keys and ranges that a run reads next
 - columns.py: finds the lists from which a method takes its keys
 - loops.py: predicts the arguments of a lookup, a range or a count in a loop
+- prefetch_budget.py: limits what a loop's wrong predictions cost
 - prefetch_queue.py: the predictions that wait for the next fetch
 - method_profile.py: what earlier calls have shown about a method
-- speculation.py: assumes that generated keys are absent, and confirms that
+- speculation.py: assumes that generated keys and new unique values are absent, and confirms that
 """

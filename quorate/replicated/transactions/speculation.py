@@ -1,23 +1,22 @@
-"""Assumes that a key which a method generates is absent, and confirms that before the call ends.
+"""Saves fetches by assuming that a new key or value is not in the store, and checks that before the call ends.
 
 Take `while (code := uuid4()) in self.coupons`. To fetch that key does not help, because the method then runs again and
 generates another. So the run is told that the key is absent, without asking anybody. Such an assumption is a *guess*.
 
-The client has to learn which keys are generated, and does so for each *place*, which is a line of the method that tests
-for keys of one table:
+We have to learn which keys are generated. Each *place*, which is a line of the method that tests for keys of one table,
+has a `Confidence` for that. With "a1" and "b2" as the generated codes, the first call goes like this:
 
-1. The first run asks for a key, and `is_confident` declines to guess. The run is stopped, and the key is fetched.
-2. The second run *retraces* the first, which means that it reads the same up to that place. Yet it asks for another
-   key, and the fetched one was absent. So the place earns its `Confidence`, and `assume_absent` makes the guess.
-3. The commit checks the guess. Later calls guess in their first run, because the method's profile keeps the confidence.
+1. The first run asks for "a1", and `is_confident` declines to guess. The run is stopped, and "a1" is fetched.
+2. The second run has read the same as the first, and yet asks for "b2". So the place generates its keys. Since "a1" was
+   absent, `is_confident` agrees, and `assume_absent` makes the guess.
+3. The commit checks that "b2" is absent. Later calls guess in their first run, because the method's profile keeps the
+   confidence.
+
+A new value of a unique index is guessed too, so that assigning it needs no lookup (`takes_as_free`). That needs no
+learning, because such a value is usually *free*, which means that no row has it.
 
 No caller ever sees the result of a wrong guess. A run that needs no commit is held back until a fetch has confirmed its
-guesses (`RunHistory.confirm`).
-
-There is a second kind of guess. A new value of a unique index is taken to be free from the start, so that assigning it
-needs no lookup (`takes_as_free`).
-
-Each run has a `Speculation`, and each call has a `RunHistory` that links its runs.
+guesses. `Speculation` makes the guesses of one run, and `RunHistory` links the runs of one call and holds them back.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ from msgspec import Struct
 
 from quorate.key_value import check_key
 from quorate.replicated.transactions.index_reads import StoredIndex
-from quorate.replicated.transactions.loops import PrefetchBudget
+from quorate.replicated.transactions.prefetch_budget import PrefetchBudget
 from quorate.replicated.transactions.transaction import PendingWrites, Restart, Transaction
 from quorate.replicated.transactions.working_set import WorkingSet
 from storage.kv.messages.commit_protocol import ROWS_WRITTEN_MAX, PageRequest, Range
@@ -46,10 +45,12 @@ _PROOFS_AFTER_ERROR: Final = 32
 random key, and often draws one that exists. If it went on guessing, each such run would be discarded and draw anew, so
 its callers would nearly always see an absent key."""
 
-_Past: TypeAlias = tuple[list[bytes | None], list[Range], int | None]
+_Reads: TypeAlias = tuple[list[bytes | None], list[Range], int | None]
 """What a run has read: the values of its single keys, its ranges, and the revision if it has any range. We leave the
 keys out, because generated ones differ from run to run. The revision stands for the rows in the ranges, which would be
 costly to compare."""
+_HeldRun: TypeAlias = tuple[Transaction, Any, BaseException | None]
+"""A finished run, with the value that its method has returned and the error that it has raised."""
 
 
 class Confidence:
@@ -82,20 +83,21 @@ class Speculation:
     """
 
     # Most runs never set these fields, so they begin as attributes of the class.
-    past: _Past | None = None
+    reads_at_stop: _Reads | None = None
     """What the run had read when it was stopped."""
     _declined: tuple[Confidence, Sequence[str]] | None = None
     """The confidence of the last place at which the run did not guess, and the keys that it lacked there."""
-    _earlier_past: _Past | None = None
-    """The `past` of the call's previous run."""
+    _earlier_reads: _Reads | None = None
+    """The `reads_at_stop` of the call's previous run."""
     _earlier_declined: tuple[Confidence, Sequence[str]] | None = None
     """The `_declined` of the call's previous run."""
     prefetched: tuple[Prefetched, ...] = ()
     """What the runs of this call have lately had prefetched."""
     _budgets: dict[Hashable, PrefetchBudget] | None = None
-    _uses = 0
+    """What `budgets_by_place` returns."""
+    _guess_uses = 0
     """How often the method has looked at a guessed key."""
-    _doubts_free = False
+    _must_fetch_lookups = False
     """Whether a unique value was guessed without confidence, so that the end of the run must fetch it."""
 
     def __init__(self, working_set: WorkingSet, earlier: Speculation | None, *, is_allowed: bool) -> None:
@@ -108,31 +110,9 @@ class Speculation:
         confidence that is lost if it is wrong, or None if the guess was taken over from another call (`share`)."""
         if earlier:
             self.prefetched, self._budgets = earlier.prefetched, earlier._budgets
-            self._earlier_past, self._earlier_declined = earlier.past, earlier._declined
+            self._earlier_reads, self._earlier_declined = earlier.reads_at_stop, earlier._declined
 
-    def budgets_by_place(self) -> dict[Hashable, PrefetchBudget]:
-        """How the predictions have fared for each loop of this call."""
-        if self._budgets is None:
-            self._budgets = {}
-        return self._budgets
-
-    def retraces(self, run: Transaction) -> bool:
-        """Whether the run has read just what the call's last run had read when that was stopped."""
-        earlier = self._earlier_past
-        if earlier is None:
-            return False
-        earlier_values, _, _ = earlier
-        # The number of values is compared first, because that is much cheaper than `past_of`.
-        return len(earlier_values) == len(run.read) and earlier == self.past_of(run)
-
-    def past_of(self, run: Transaction) -> _Past | None:
-        """What a run has read, to compare with the next run; None if it depends on other calls of the batch."""
-        ranges = [*run.read_spans, *run.counted]
-        if run.indexes:
-            ranges += [span[:2] for reads in run.indexes.values() for span in reads.spans + reads.counts]
-        if run.saw_pending:  # It has read what an earlier call of its batch has written.
-            return None
-        return [*run.read.values()], ranges, self.revision if ranges else None
+    # --- guesses that a generated key is absent -----------------------------------------------------------------------
 
     def is_confident(self, run: Transaction, confidence: Confidence, keys: Sequence[str]) -> bool:
         """Whether the place with this confidence may guess that these keys are absent, instead of fetching them.
@@ -146,7 +126,7 @@ class Speculation:
             # keys tend to exist.
             earlier_confidence, earlier_keys = self._earlier_declined
             is_same_place = earlier_confidence is confidence
-            if is_same_place and all(map(working_set.knows, earlier_keys)) and self.retraces(run):
+            if is_same_place and all(map(working_set.knows, earlier_keys)) and self.repeats_earlier_run(run):
                 if any(map(working_set.exists, earlier_keys)):
                     confidence.lose()
                 else:
@@ -162,6 +142,26 @@ class Speculation:
         self.working_set.guessed.update(keys)  # The working set compares these with its later answers.
         self.shown.update(dict.fromkeys(keys, confidence))
         run.read.update(dict.fromkeys(keys))  # They count as read with the value None, which the commit checks.
+
+    def note_use(self, key: str) -> None:
+        """Count a look at a guessed key, and stop the run after too many.
+
+        A method that draws keys until one exists would otherwise never end, since each is guessed to be absent.
+        """
+        self._guess_uses += 1
+        if self._guess_uses > _USES_MAX:
+            if confidence := self.shown[key]:
+                confidence.lose()
+            self.working_set.missed.append(key)
+            raise Restart
+
+    def share(self, keys: set[str]) -> set[str]:
+        """Take over these guesses of earlier calls in the batch, on which this run now relies too; returns the keys."""
+        if keys:
+            self.shown = dict.fromkeys(keys) | self.shown
+        return keys
+
+    # --- guesses that a unique value is free --------------------------------------------------------------------------
 
     def takes_as_free(self, index: StoredIndex, lookup: PageRequest) -> bool:
         """Guess that the lookup of a unique value finds no row, or return False if the caller has to look it up.
@@ -184,7 +184,7 @@ class Speculation:
         working_set.indexes[index.key] = index  # The fetch or the commit that checks the guess will need the index.
         working_set.guessed.add(lookup)
         self.shown[lookup] = confidence
-        self._doubts_free |= bool(confidence.proofs_needed) or not self._is_allowed
+        self._must_fetch_lookups |= bool(confidence.proofs_needed) or not self._is_allowed
         return True
 
     def check_free(self) -> bool:
@@ -192,32 +192,16 @@ class Speculation:
 
         Without a doubt we leave the check to the commit, which saves a request.
         """
-        if not self._doubts_free:
+        if not self._must_fetch_lookups:
             return True
         self.working_set.require([lookup for lookup in self.shown if not isinstance(lookup, str)])
         return not self.is_refuted()
 
     def forget_free(self) -> None:
-        """Drop the guesses about unique values, when the method begins again. They are tuples, and keys are texts."""
+        """Drop the guesses about unique values, when the method begins again. Only the keys, as texts, stay."""
         self.shown = {key: confidence for key, confidence in self.shown.items() if isinstance(key, str)}
 
-    def note_use(self, key: str) -> None:
-        """Count a look at a guessed key, and stop the run after too many.
-
-        A method that draws keys until one exists would otherwise never end, since each is guessed to be absent.
-        """
-        self._uses += 1
-        if self._uses > _USES_MAX:
-            if confidence := self.shown[key]:
-                confidence.lose()
-            self.working_set.missed.append(key)
-            raise Restart
-
-    def share(self, keys: set[str]) -> set[str]:
-        """Take over these guesses of earlier calls in the batch, on which this run now relies too; returns the keys."""
-        if keys:
-            self.shown = dict.fromkeys(keys) | self.shown
-        return keys
+    # --- between the runs of a call -----------------------------------------------------------------------------------
 
     def is_refuted(self) -> bool:
         """Whether a guess is known to be wrong. Its place then loses its confidence."""
@@ -225,6 +209,30 @@ class Speculation:
         for confidence in filter(None, wrong):
             confidence.lose()
         return bool(wrong)
+
+    def repeats_earlier_run(self, run: Transaction) -> bool:
+        """Whether the run has read just what the call's last run had read when that was stopped."""
+        earlier = self._earlier_reads
+        if earlier is None:
+            return False
+        earlier_values, _, _ = earlier
+        # The number of values is compared first, because that is much cheaper than `reads_so_far`.
+        return len(earlier_values) == len(run.read) and earlier == self.reads_so_far(run)
+
+    def reads_so_far(self, run: Transaction) -> _Reads | None:
+        """What a run has read, to compare with the next run; None if it depends on other calls of the batch."""
+        ranges = [*run.read_spans, *run.counted]
+        if run.indexes:
+            ranges += [span[:2] for reads in run.indexes.values() for span in reads.spans + reads.counts]
+        if run.saw_pending:  # It has read what an earlier call of its batch has written.
+            return None
+        return [*run.read.values()], ranges, self.revision if ranges else None
+
+    def budgets_by_place(self) -> dict[Hashable, PrefetchBudget]:
+        """How the predictions have fared for each loop of this call."""
+        if self._budgets is None:
+            self._budgets = {}
+        return self._budgets
 
 
 class RunHistory(Struct):
@@ -239,10 +247,10 @@ class RunHistory(Struct):
     recognize a call that asks for another key in each run, which no fetch can satisfy."""
     _may_guess: bool = True
     _last: Speculation | None = None
-    _held: tuple[Transaction, Any, BaseException | None] | None = None
-    """A finished run with its value and its error, which waits for a fetch to confirm its guesses."""
+    _held: _HeldRun | None = None
+    """The run that waits for a fetch to confirm its guesses."""
 
-    def resume(self, working_set: WorkingSet) -> tuple[Transaction, Any, BaseException | None] | None:
+    def resume(self, working_set: WorkingSet) -> _HeldRun | None:
         """Return the run that `confirm` has held back, with its value and its error, if it is still valid.
 
         The batch calls this after a fetch. None means that the method has to run again.
@@ -272,19 +280,9 @@ class RunHistory(Struct):
         This always returns False, which the call passes on as its answer to whether the run has finished.
         """
         assert self._last
-        self.made_no_progress = self._last.retraces(run)
-        self._last.past = self._last.past_of(run)
+        self.made_no_progress = self._last.repeats_earlier_run(run)
+        self._last.reads_at_stop = self._last.reads_so_far(run)
         return False
-
-    def give_up_guessing(self) -> bool:
-        """Have the call guess no more, and return whether its last run did.
-
-        The batch calls this when the servers have refused the call. If a wrong guess may have led to that, the batch
-        tries the call once more.
-        """
-        has_guessed = self._may_guess and self._last is not None and bool(self._last.shown)
-        self._may_guess = False
-        return has_guessed
 
     def confirm(self, run: Transaction, value: Any, error: BaseException | None) -> bool:
         """Whether a finished run may go on to its commit or its caller.
@@ -305,3 +303,13 @@ class RunHistory(Struct):
             return False
         working_set.used.update(speculation.shown)  # The guesses have proved right, and now count as ordinary reads.
         return True
+
+    def give_up_guessing(self) -> bool:
+        """Have the call guess no more, and return whether its last run did.
+
+        The batch calls this when the servers have refused the call. If a wrong guess may have led to that, the batch
+        tries the call once more.
+        """
+        has_guessed = self._may_guess and self._last is not None and bool(self._last.shown)
+        self._may_guess = False
+        return has_guessed

@@ -35,14 +35,14 @@ class QueryWatch[R]:
     def __init__(
         self, backend: Backend, query: Callable[[Transaction], R], identify: Callable[[], Hashable] = lambda: None
     ) -> None:
-        self._subject = backend, query, identify
+        self._watcher_arguments = backend, query, identify
         """The arguments for each loop's watcher.
 
         `identify` returns a value that is equal for queries which can share their runs, or None for no sharing.
         """
 
     def __iter__(self) -> Iterator[R]:
-        watcher = ThreadWatcher(*self._subject)
+        watcher = ThreadWatcher(*self._watcher_arguments)
         # An iterator in a global variable may be closed at exit, after Python has cleared our modules' variables.
         is_exiting = sys.is_finalizing
         try:
@@ -54,7 +54,7 @@ class QueryWatch[R]:
                 watcher.close()
 
     async def __aiter__(self) -> AsyncIterator[R]:
-        with closing(TaskWatcher(*self._subject)) as watcher:
+        with closing(TaskWatcher(*self._watcher_arguments)) as watcher:
             news = _ResultFilter(watcher)
             while True:
                 yield news.hand_out(await news.next())

@@ -20,8 +20,9 @@ from quorate.replicated.backends import ClusterBackend
 from quorate.replicated.calls import cached_query, read_cache, runner
 from quorate.replicated.calls import call as calls
 from quorate.replicated.calls.batch import Batch
-from quorate.replicated.calls.fetcher import InstanceCache, LocalReadHistory
+from quorate.replicated.calls.fetcher import InstanceCache
 from quorate.replicated.calls.links import LoopLink
+from quorate.replicated.calls.local_read_history import LocalReadHistory
 from quorate.replicated.calls.loop_batcher import LoopBatcher
 from quorate.replicated.calls.single_fetch import SingleFetchQuery
 from quorate.replicated.workers import failures, renewals

@@ -9,8 +9,8 @@ comes back at revision 9. If A is still the same at 9, the query moves along to 
 goes wrong, the run is discarded and a batch runs the query.
 
 The base class (single_fetch.py) runs the method. It keeps what the run has read in `answers`, all of it true at
-`revision`, and calls `_miss` for anything else. Its `fetch` calls `_exchange`, and keeps any exception from the method.
-`_has_failed` tells it that the run was stopped with `Restart`, so that its result must be discarded.
+`revision`, and calls `_miss` for anything else. Its `fetch` calls `_send_fetch`, and hides exceptions from the method.
+`_is_stopped` tells it that the run was stopped with `Restart`, so that its result must be discarded.
 
 A *generation* is the cache's present contents, which are all true at the generation's revision. It may be used without
 asking the server until `fresh_until`, which is a few milliseconds after the server last answered.
@@ -63,7 +63,7 @@ class CachedQuery(SingleFetchQuery):
                 self.revision = revision
 
     @property
-    def has_state(self) -> bool:
+    def has_revision(self) -> bool:
         """Whether the query has a revision to read at, so that it may do without a fetch."""
         return self.revision is not None
 
@@ -86,12 +86,12 @@ class CachedQuery(SingleFetchQuery):
         # is a tuple, and that test spares a single key the call of `is_long_scan`.
         if self.fetches >= FETCHES_MAX or (type(requests[0]) is tuple and is_long_scan(requests[0])):
             self._query.profile.uncached_calls = UNCACHED_CALLS
-        elif not self._has_failed and self.fetch(requests):
+        elif not self._is_stopped and self.fetch(requests):
             return
-        self._has_failed = True
+        self._is_stopped = True
         raise Restart
 
-    def _exchange(self, requests: list[ReadRequest]) -> bool:
+    def _send_fetch(self, requests: list[ReadRequest]) -> bool:
         """Fetch these answers if the method can wait.
 
         Otherwise leave them in `missed` for the caller, and return False.
@@ -127,6 +127,6 @@ class CachedQuery(SingleFetchQuery):
             if any(generation.answer(request, revision) != old for request, old in self.answers.items()):
                 return False
         self._generation = generation
-        self._has_failed = False  # A task's run was stopped for this fetch, and its next run begins afresh.
-        self.note(fetch.query, answer)
+        self._is_stopped = False  # A task's run was stopped for this fetch, and its next run begins afresh.
+        self.add_answers(fetch.query, answer)
         return True

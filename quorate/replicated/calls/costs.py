@@ -232,8 +232,8 @@ def _cause(call: MethodCall, took_s: float, error: BaseException | None) -> Caus
     if call.conflicts:
         return Cause.CONFLICTS
     # If the call has failed with a client's error or an interrupt, that exception already explains the wait.
-    is_told = error is not None and (isinstance(error, ClientError) or not isinstance(error, Exception))
-    if is_told:
+    is_explained = error is not None and (isinstance(error, ClientError) or not isinstance(error, Exception))
+    if is_explained:
         return None
     if call.runs and _rows_of(call) >= _ROWS_PER_S * took_s:
         return Cause.ROWS

@@ -1,21 +1,22 @@
 """Has the servers build a class's indexes before any call needs them.
 
 The servers build an index once its *definition* is stored as a key beside its table. A lookup stores that key if it has
-to (index_builds.py), but in a large table it then has to wait for a whole build. A table is *small* up to
-`AT_ONCE_ROWS` rows, because the index of such a table is ready as soon as it is defined.
+to (index_builds.py). That costs little in a *small* table, of up to `AT_ONCE_ROWS` rows, whose index is ready as soon
+as it is defined. But suppose that a release adds an index on "email" to a table of a million users. The first
+`users.by("email").find(...)` would have to wait for the whole build.
 
-So quorate/replicated/schema_upkeep.py calls `EarlyBuilds.note_use` after calls, and that starts a *check* of
-the instance in the background: at its first use, and again after every `AT_ONCE_ROWS` written keys. A check does two
-things:
+So a *check* of the instance defines the index earlier, in the background:
 
-- It counts the rows of the tables with indexes, and defines the indexes that a large table lacks. A small table gets no
-  definition, because no lookup would have to wait there.
-- It makes the servers enforce the unique indexes (`_enforce_unique`).
+1. After calls, quorate/replicated/schema_upkeep.py calls `EarlyBuilds.note_use`. A check is due at the instance's first
+   use, and again after every `AT_ONCE_ROWS` written keys.
+2. `_Builder.note_use` begins an urgent check at once. Any other waits for a *round*, which checks many instances
+   together, once a second, because a process with thousands of instances would otherwise make too many requests.
+3. `_check` counts the rows of the tables that have indexes.
+4. `_enforce_unique` makes the servers enforce the unique indexes.
+5. `_build` defines the indexes that a large table lacks, and waits for their builds. A small table gets no definition,
+   because no lookup would have to wait there.
 
-A process with thousands of instances would make too many requests. So most checks wait for a *round*, which checks many
-instances together, once a second. Only an urgent check begins at once.
-
-All of this runs on the client's loop, once the class has passed its schema check. If it fails, a lookup still defines
+The checks run on the client's loop, once the class has passed its schema check. If one fails, a lookup still defines
 the index that it needs.
 """
 

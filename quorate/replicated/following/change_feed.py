@@ -332,7 +332,7 @@ class _Poll:
         while self.readers:
             watch = Watch(client, key, is_prefix=is_prefix, after=self._revision, result=result_of)
             answer = await next_changes(watch)
-            unread = self._tell(answer.changes)
+            unread = self._deliver(answer.changes)
             self._revision = max(self._revision, answer.revision)
             self._unread += unread
             if self._unread >= UNREAD_MAX:
@@ -342,18 +342,18 @@ class _Poll:
             unread_answers = unread_answers + 1 if is_all_unread else 0
             # Either wait lets the woken readers leave. If none is left then, the loop ends without another request.
             if unread_answers > 1:
-                await self._gather()
+                await self._pause()
             else:
                 await asyncio.sleep(0)
 
-    async def _gather(self) -> None:
+    async def _pause(self) -> None:
         """Pause so that changes come in batches. A new reader ends the pause, since it may wait for its own write."""
         self._has_new_reader.clear()
         with suppress(TimeoutError):
             async with asyncio.timeout(GATHER_S):
                 await self._has_new_reader.wait()
 
-    def _tell(self, changes: Iterable[Change]) -> int:
+    def _deliver(self, changes: Iterable[Change]) -> int:
         """Wake the readers of these changes, remember the changes for late readers, and return how many were unread."""
         unread = 0
         for change in changes:

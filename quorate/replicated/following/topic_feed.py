@@ -254,7 +254,7 @@ class TopicFeed:
     async def _watch_until_gap(self) -> None:
         """Add new messages to the chain. Returns after a restore, or if a message does not continue the chain."""
         _, last_id, revision = await self._fetch("")
-        self._move(last_id, revision)
+        self._replace_head(last_id, revision)
         restored = self._topic + TOPIC_RESTORED  # A restore writes this key if it changes the topic's last id.
         watch = Watch(self._client, self._topic, is_prefix=True, after=revision, result=result_of)
         while True:
@@ -276,10 +276,10 @@ class TopicFeed:
             self._added_since_sweep += len(messages)
             while self._recent_bytes > _RECENT_BYTES:
                 self._forget_oldest()
-            self._move(last_id, watch.revision)
+            self._replace_head(last_id, watch.revision)
             await asyncio.sleep(0)  # The listeners go before the next request.
 
-    def _move(self, last_id: str, revision: int) -> None:
+    def _replace_head(self, last_id: str, revision: int) -> None:
         earlier, self.head = self.head, TopicHead(last_id, revision)
         earlier.outdate()
 

@@ -12,7 +12,7 @@ A *tree* is parsed JSON. *Gaps* are the fields that a record's JSON lacks becaus
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable
 from typing import Any
 
@@ -59,17 +59,21 @@ def _without_interfering_fields(
     `last_name`, and would undo the method's change of those. To find it, we begin without any unknown field, and add
     them one at a time.
     """
-    owners = {(type(addition.value), name): addition.part for addition in additions for name in addition.part.fields}
+    # A field is kept or left out for all records of a class together.
+    owners: defaultdict[tuple[type, Any], list[DecodedPart]] = defaultdict(list)
+    for addition in additions:
+        for name in addition.part.fields:
+            owners[type(addition.value), name].append(addition.part)
     kept: set[tuple[type, Any]] = set()
     if not write.codec.reads_back(write.value, encode(kept.__contains__)):
         raise refusal(write, why_opaque(write.value))
-    for (kind, name), part in owners.items():
+    for (kind, name), parts in owners.items():
         raw = encode({*kept, (kind, name)}.__contains__)
         if write.codec.reads_back(write.value, raw):
             kept.add((kind, name))
-        # The field may be left out if it only changes a value, or if a validator has used it when the row was read.
-        # Otherwise leaving it out would lose data.
-        elif not (_has_same_classes(write, raw) or _was_used(part, name)):
+        # If the field only changes a value, or a validator has used it in each record, then it is an old spelling of
+        # what this release stores in its own fields. Otherwise leaving it out would lose data.
+        elif not (_has_same_classes(write, raw) or all(_was_used(part, name) for part in parts)):
             why = f"this release cannot read a {kind.__name__} that has {name!r:.80}"
             raise refusal(write, f"{why}; run this command with a release that knows that field")
     return encode(kept.__contains__)
@@ -89,12 +93,14 @@ def _set_fields(addition: Addition, original: Any, keeps: _FieldFilter) -> None:
     """Reset a record's tree in place, and add the unknown fields that `keeps` accepts by their class and name."""
     part, value, tree = addition.part, addition.value, addition.tree
     fields = {name: item for name, item in part.fields.items() if keeps((type(value), name))}
+    # In an opaque part we cannot tell which record each unknown field belongs to, so it is written as it was stored.
     content = part.stored if part.is_opaque else original
     if isinstance(tree, dict):
         tree.clear()
         tree.update(content)
         tree.update({name: item for name, item in fields.items() if name not in content})
         return
+    # The record is stored as an array, so the name of a field is its position.
     tree[:] = content
     if fields:
         # With `omit_defaults`, an array may end before its last known field. The unknown fields must keep their

@@ -259,6 +259,22 @@ def test_a_field_that_a_validator_converts_does_not_undo_a_write(euros) -> None:
     assert shop.run("rows['k'].cents -= 300") == {"k": {"cents": euros * 100 - 300, "note": "x"}}
 
 
+@pytest.mark.parametrize("order", [1, -1])
+def test_a_field_that_a_validator_converts_in_one_record_is_not_dropped_from_another(order) -> None:
+    class Person(pydantic.BaseModel):
+        name: str
+
+        @pydantic.model_validator(mode="before")
+        @classmethod
+        def upgrade(cls, data: Any) -> Any:
+            if "nick" in data and data["nick"] == data.get("name"):
+                raise ValueError("a nickname must differ from the name")
+            return {"name": data.get("name") or data["nick"]}
+
+    people = [{"name": "Anna", "nick": "Annie"}, {"name": "", "nick": "Bob"}][::order]
+    Shop(list[Person], k=people).refuses("rows['k'].append(type(rows['k'][0])(name='Cy'))", "that has 'nick'")
+
+
 def test_an_item_that_a_validator_converts_leaves_the_later_ones_in_their_positions() -> None:
     """The array has the cents, the euros of an earlier release, and a note of a later one."""
 

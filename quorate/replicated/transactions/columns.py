@@ -315,7 +315,9 @@ def _take_apart(value: Any, parts: _Groups, argument: int | None) -> None:
 
 def _fill(group: list[Any], values: Iterable[Any]) -> None:
     """Add values until the group is full, so that a hundred long lists in a list cost no more than one."""
-    group += islice(values, COLUMN_MAX - len(group))
+    room = COLUMN_MAX - len(group)
+    if room > 0:  # A record's field of the same name, such as `key`, may have overfilled the group.
+        group += islice(values, room)
 
 
 @lru_cache(maxsize=1024)

@@ -117,6 +117,16 @@ def test_many_long_dicts_in_a_list_are_searched_no_further_than_one():
     assert [len(values) for values in parts.values()] == [columns.COLUMN_MAX] * 2
 
 
+def test_a_record_may_add_to_a_column_that_a_dict_has_filled(ledger):
+    @dataclass
+    class Setting:
+        key: str
+
+    mixed = [dict.fromkeys(range(columns.COLUMN_MAX)), Setting("a"), {"b": 2}]
+    assert add_in_capitals(ledger, [Entry(f"beside mixed {number}", 0) for number in range(3)]) == 3
+    del mixed
+
+
 def test_a_short_block_with_unique_values_does_not_search_a_long_list_of_its_caller(ledger, monkeypatch):
     monkeypatch.setattr(columns, "_take_apart", take_apart := Mock(wraps=columns._take_apart))
     entries = [Entry(f"imported {number}", 0) for number in range(5_000)]

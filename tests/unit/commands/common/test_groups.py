@@ -4,6 +4,7 @@ import re
 
 import click
 import pytest
+from click.shell_completion import ShellComplete
 
 from commands.common.groups import CommandGroup
 from commands.root import root
@@ -39,3 +40,9 @@ def test_the_help_of_a_group_cuts_no_summary_short():
         listed = group.get_help(click.Context(group, context)).partition("\nCommands:\n")[2]
         assert listed
         assert not re.search(r"[a-z,]\.\.\.$", listed, re.MULTILINE), listed
+
+
+def test_completion_after_a_mistyped_command_does_not_fail():
+    group = CommandGroup(commands=[click.Command("start")])
+    completion = ShellComplete(group, {}, "quorate", "_QUORATE_COMPLETE")
+    assert [item.value for item in completion.get_completions(["strat"], "--")] == ["--help"]

@@ -124,6 +124,8 @@ class Loop:
     def __init__(self, watch: AsyncIterable[Any], context: Context | None = None) -> None:
         self.seen: list[Any] = []
         self.task = asyncio.create_task(self._follow(watch), context=context)
+        # Most tests leave their loops running, which then end with the error of the closed client.
+        self.task.add_done_callback(lambda task: task.cancelled() or task.exception())
 
     async def _follow(self, watch: AsyncIterable[Any]) -> None:
         async for answer in watch:

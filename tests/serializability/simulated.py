@@ -218,7 +218,7 @@ async def _join_directly(batcher: Any, client: Any, call: calls.MethodCall) -> N
     call._clock, call._limit = calls.WaitClock(), call.deadline
     link: Any = _LockstepLink(client, call)
     caches = vars(batcher).setdefault("direct_caches", [])
-    link.is_local, cache = True, caches.pop() if caches else InstanceCache(batcher._scope)
+    link.is_local, cache = True, caches.pop() if caches else InstanceCache(batcher.scope)
     if call.is_query and not call.guard and not link.is_own_server_a_detour():
         await _in_lockstep(link, lambda: _run_fast(link, call))
     if call.ending is None:

@@ -100,7 +100,7 @@ class Speculation:
     _must_fetch_lookups = False
     """Whether a unique value was guessed without confidence, so that the end of the run must fetch it."""
 
-    def __init__(self, working_set: WorkingSet, earlier: Speculation | None, *, is_allowed: bool) -> None:
+    def __init__(self, working_set: WorkingSet, earlier: Speculation | None, is_allowed: bool) -> None:
         self.working_set = working_set
         self._is_allowed = is_allowed and working_set.may_guess
         self.revision, self.attempt = working_set.revision, working_set.attempt
@@ -271,7 +271,8 @@ class RunHistory(Struct):
 
     def begin(self, working_set: WorkingSet, pending: PendingWrites) -> Transaction:
         """The transaction of the next run."""
-        self._last = Speculation(working_set, self._last, is_allowed=self._may_guess)
+        # Every run comes here, and Python makes an instance faster without keyword arguments.
+        self._last = Speculation(working_set, self._last, self._may_guess)
         return Transaction(working_set, pending, self._last)
 
     def stop(self, run: Transaction) -> bool:

@@ -16,11 +16,12 @@ import asyncio
 import inspect
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 from math import inf
 from time import monotonic
 from typing import Any, Final
+
+from msgspec.structs import replace
 
 from quorate.replicated.calls.call import Invocation
 from quorate.replicated.methods import BoundMethod, BoundQuery, Command, Query, call_of, parts_of

@@ -24,8 +24,10 @@ from quorate.replicated.encoding.json_trees import parse, read_as
 from quorate.replicated.encoding.owner_errors import why_opaque
 from quorate.replicated.encoding.values import to_json
 
-type _FieldFilter = Callable[[tuple[type, Any]], bool]
-"""Says whether to add an unknown field, given the record's class and the field's name."""
+type _Field = tuple[int, Any]
+"""An unknown field of one record: the id of the record's `Addition`, and the field's name."""
+type _FieldFilter = Callable[[_Field], bool]
+"""Says whether to add an unknown field."""
 
 
 def merged_row(write: RowWrite, tree: Any, additions: list[Addition]) -> bytes:
@@ -59,23 +61,34 @@ def _without_interfering_fields(
     `last_name`, and would undo the method's change of those. To find it, we begin without any unknown field, and add
     them one at a time.
     """
-    # A field is kept or left out for all records of a class together.
-    owners: defaultdict[tuple[type, Any], list[DecodedPart]] = defaultdict(list)
-    for addition in additions:
-        for name in addition.part.fields:
-            owners[type(addition.value), name].append(addition.part)
-    kept: set[tuple[type, Any]] = set()
+    kept: set[_Field] = set()
     if not write.codec.reads_back(write.value, encode(kept.__contains__)):
         raise refusal(write, why_opaque(write.value))
-    for (kind, name), parts in owners.items():
-        raw = encode({*kept, (kind, name)}.__contains__)
-        if write.codec.reads_back(write.value, raw):
-            kept.add((kind, name))
-        # If the field only changes a value, or a validator has used it in each record, then it is an old spelling of
-        # what this release stores in its own fields. Otherwise leaving it out would lose data.
-        elif not (_has_same_classes(write, raw) or all(_was_used(part, name) for part in parts)):
+
+    def keep_if_readable(fields: set[_Field]) -> bool:
+        is_readable = write.codec.reads_back(write.value, encode((kept | fields).__contains__))
+        if is_readable:
+            kept.update(fields)
+        return is_readable
+
+    # Each trial encodes the whole row, so we try a field in all records of a class together.
+    holders: defaultdict[tuple[type, Any], list[Addition]] = defaultdict(list)
+    for addition in additions:
+        for name in addition.part.fields:
+            holders[type(addition.value), name].append(addition)
+    for (kind, name), records in holders.items():
+        in_all = {(id(record), name) for record in records}
+        if keep_if_readable(in_all):
+            continue
+        # The field may be left out if it only changes a value, or if a validator has used it when the row was read. It
+        # is then an old spelling of what this release stores in its own fields. Otherwise that would lose data.
+        raw = encode((kept | in_all).__contains__)
+        if not (_has_same_classes(write, raw) or any(_was_used(record.part, name) for record in records)):
             why = f"this release cannot read a {kind.__name__} that has {name!r:.80}"
             raise refusal(write, f"{why}; run this command with a release that knows that field")
+        # It still stays in the records that ignore it, because there it may be the only copy of its value.
+        encode(kept.__contains__)  # This takes the field out of their trees again.
+        keep_if_readable({(id(record), name) for record in records if _ignores(record, name)})
     return encode(kept.__contains__)
 
 
@@ -90,9 +103,9 @@ def _add_defaults(tree: Any, whole: Any) -> None:
 
 
 def _set_fields(addition: Addition, original: Any, keeps: _FieldFilter) -> None:
-    """Reset a record's tree in place, and add the unknown fields that `keeps` accepts by their class and name."""
+    """Reset a record's tree in place, and add the unknown fields that `keeps` accepts."""
     part, value, tree = addition.part, addition.value, addition.tree
-    fields = {name: item for name, item in part.fields.items() if keeps((type(value), name))}
+    fields = {name: item for name, item in part.fields.items() if keeps((id(addition), name))}
     # In an opaque part we cannot tell which record each unknown field belongs to, so it is written as it was stored.
     content = part.stored if part.is_opaque else original
     if isinstance(tree, dict):
@@ -133,3 +146,12 @@ def _was_used(part: DecodedPart, name: Any) -> bool:
     without = {other: item for other, item in part.stored.items() if other != name}
     # `read_as` decodes a tree as a class, and returns the JSON of the result.
     return read_as(type(part.value), without) != read_as(type(part.value), part.stored)
+
+
+def _ignores(record: Addition, name: Any) -> bool:
+    """Whether a record's new tree, which lacks an unknown field, would be read in the same way with it."""
+    if not isinstance(record.tree, dict) or isinstance(record.value, dict):
+        return False
+    kind = type(record.value)
+    without = read_as(kind, record.tree)
+    return without is not None and read_as(kind, record.tree | {name: record.part.fields[name]}) == without

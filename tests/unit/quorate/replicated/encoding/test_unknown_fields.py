@@ -260,19 +260,39 @@ def test_a_field_that_a_validator_converts_does_not_undo_a_write(euros) -> None:
 
 
 @pytest.mark.parametrize("order", [1, -1])
-def test_a_field_that_a_validator_converts_in_one_record_is_not_dropped_from_another(order) -> None:
+@pytest.mark.parametrize("new_name", ["Bob", ""], ids=["unreadable", "undone"])
+def test_a_field_that_a_validator_converts_in_one_record_is_not_dropped_from_another(order, new_name) -> None:
     class Person(pydantic.BaseModel):
         name: str
+        age: int = 0
 
         @pydantic.model_validator(mode="before")
         @classmethod
         def upgrade(cls, data: Any) -> Any:
-            if "nick" in data and data["nick"] == data.get("name"):
+            if data.get("nick") == data["name"]:
                 raise ValueError("a nickname must differ from the name")
-            return {"name": data.get("name") or data["nick"]}
+            return data | {"name": data["name"] or data.get("nick", "")}
 
-    people = [{"name": "Anna", "nick": "Annie"}, {"name": "", "nick": "Bob"}][::order]
-    Shop(list[Person], k=people).refuses("rows['k'].append(type(rows['k'][0])(name='Cy'))", "that has 'nick'")
+    anna = {"name": "Anna", "age": 0, "nick": "Annie"}
+    shop = Shop(list[Person], k=[anna, {"name": "", "age": 0, "nick": "Bob"}][::order])
+    stored = shop.run(f"bob = rows['k'][::{order}][1]; bob.name, bob.age = {new_name!r}, 7")
+    assert stored == {"k": [anna, {"name": new_name, "age": 7}][::order]}
+
+
+@pytest.mark.parametrize("euros", [[0, 5], [5, 0]])
+def test_a_converted_field_may_have_given_the_default_in_some_records(euros) -> None:
+    class Line(pydantic.BaseModel):
+        cents: int = 0
+
+        @pydantic.model_validator(mode="before")
+        @classmethod
+        def upgrade(cls, data: Any) -> Any:
+            if "euros" in data and "cents" in data:
+                raise ValueError("give only one of them")
+            return {"cents": data["euros"] * 100} if "euros" in data else data
+
+    shop = Shop(list[Line], k=[{"euros": amount} for amount in euros])
+    assert shop.run("rows['k'][0].cents += 1") == {"k": [{"cents": euros[0] * 100 + 1}, {"cents": euros[1] * 100}]}
 
 
 def test_an_item_that_a_validator_converts_leaves_the_later_ones_in_their_positions() -> None:

@@ -370,16 +370,18 @@ def test_a_terminal_has_a_command_under_a_lock_as_any_other(shared: Cluster) -> 
     """It reads what is typed, Ctrl-Z stops it, fg lets it go on, and Ctrl-C ends it with what would not mind Ctrl-C."""
     terminal = Terminal()
     try:
-        work = 'sleep 600 & echo at work; read line; echo has \\"$line\\" and $!.; '
+        work = 'sleep 600 & echo $$ at work; read line; echo has \\"$line\\" and $!.; '
         work += "while read line; do echo then $line.; done"
         program = " ".join(PROGRAM)
         terminal.type(f"{program} lock typed --ttl 600 --address {shared.servers[0].address} -- sh -c '{work}'\n")
-        terminal.read(r"\n(at work)\r")
+        command = terminal.read(r"\n(\d+) at work\r")
         terminal.type("some words\n")
         worker = int(terminal.read(r'has "some words" and (\d+)\.'))
         terminal.type("\x1a")
         # With its prompt: before that the shell is changing its terminal, and may lose what is typed.
         terminal.read(r"(Stopped)[^\n]*\n\$ ")
+        # The shell waits only for `lock`. Until the command has stopped too, it may still read the next letter.
+        wait_until("the command has stopped", lambda: "T (stopped)" in Path(f"/proc/{command}/status").read_text())
         terminal.type("fg\n")
         terminal.read(r"(then more\.)", else_type="more\n")
         terminal.type("\x03")

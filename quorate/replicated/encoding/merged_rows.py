@@ -71,7 +71,14 @@ def _without_interfering_fields(
             kept.update(fields)
         return is_readable
 
-    # Each trial encodes the whole row, so we try a field in all records of a class together.
+    def keep_each_readable(fields: list[_Field]) -> None:
+        """Find by bisection the records in which a field does no harm, and keep it there."""
+        if fields and not keep_if_readable(set(fields)) and len(fields) > 1:
+            middle = len(fields) // 2
+            keep_each_readable(fields[:middle])
+            keep_each_readable(fields[middle:])
+
+    # Each trial encodes the whole row, so we first try a field in all records of a class together.
     holders: defaultdict[tuple[type, Any], list[Addition]] = defaultdict(list)
     for addition in additions:
         for name in addition.part.fields:
@@ -80,15 +87,16 @@ def _without_interfering_fields(
         in_all = {(id(record), name) for record in records}
         if keep_if_readable(in_all):
             continue
-        # The field may be left out if it only changes a value, or if a validator has used it when the row was read. It
-        # is then an old spelling of what this release stores in its own fields. Otherwise that would lose data.
+        # The field may be left out if it only changes a value, or if a validator used it when the row was read, because
+        # this release then stores the same data in its own fields. Leaving out any other field would lose data.
         raw = encode((kept | in_all).__contains__)
         if not (_has_same_classes(write, raw) or any(_was_used(record.part, name) for record in records)):
             why = f"this release cannot read a {kind.__name__} that has {name!r:.80}"
             raise refusal(write, f"{why}; run this command with a release that knows that field")
-        # It still stays in the records that ignore it, because there it may be the only copy of its value.
+        # A record that ignores the field must keep it, because there it may be the only copy of its value. We skip the
+        # records whose own class converts it, since each of those would cost us another trial.
         encode(kept.__contains__)  # This takes the field out of their trees again.
-        keep_if_readable({(id(record), name) for record in records if _ignores(record, name)})
+        keep_each_readable([(id(record), name) for record in records if not _class_converts(record, name)])
     return encode(kept.__contains__)
 
 
@@ -148,10 +156,12 @@ def _was_used(part: DecodedPart, name: Any) -> bool:
     return read_as(type(part.value), without) != read_as(type(part.value), part.stored)
 
 
-def _ignores(record: Addition, name: Any) -> bool:
-    """Whether a record's new tree, which lacks an unknown field, would be read in the same way with it."""
+def _class_converts(record: Addition, name: Any) -> bool:
+    """Whether a record's own class would read its new tree, which lacks an unknown field, differently with that field.
+
+    A validator of an outer record may convert the field even if this returns False.
+    """
     if not isinstance(record.tree, dict) or isinstance(record.value, dict):
         return False
     kind = type(record.value)
-    without = read_as(kind, record.tree)
-    return without is not None and read_as(kind, record.tree | {name: record.part.fields[name]}) == without
+    return read_as(kind, record.tree | {name: record.part.fields[name]}) != read_as(kind, record.tree)

@@ -295,6 +295,49 @@ def test_a_converted_field_may_have_given_the_default_in_some_records(euros) -> 
     assert shop.run("rows['k'][0].cents += 1") == {"k": [{"cents": euros[0] * 100 + 1}, {"cents": euros[1] * 100}]}
 
 
+class NameDict(TypedDict):
+    """A record without a class of its own at run time."""
+
+    name: str
+
+
+@dataclass
+class NameRecord:
+    """Has no validator of its own."""
+
+    name: str
+
+
+@pytest.mark.parametrize(("kind", "erase"), [(NameDict, "one['name'] = ''"), (NameRecord, "one.name = ''")])
+@pytest.mark.parametrize("erased", [[0], [4], [1, 2, 6], range(7)])
+def test_a_field_that_an_outer_validator_converts_stays_in_the_other_records(kind, erase, erased) -> None:
+    class Team(pydantic.BaseModel):
+        people: list[kind]
+
+        @pydantic.model_validator(mode="before")
+        @classmethod
+        def upgrade(cls, data: Any) -> Any:
+            return {"people": [one | {"name": one["name"] or one.get("nick", "")} for one in data["people"]]}
+
+    people = [{"name": f"name {number}", "nick": f"nick {number}"} for number in range(7)]
+    stored = Shop(Team, k={"people": people}).run(f"for n in {erased}: one = rows['k'].people[n]; {erase}")
+    assert stored["k"]["people"] == [{"name": ""} if n in erased else one for n, one in enumerate(people)]
+
+
+def test_an_item_that_a_validator_converts_in_one_array_stays_in_the_others() -> None:
+    class Name(msgspec.Struct, array_like=True):
+        name: str
+
+    def upgrade(stored: list[str]) -> Name:
+        return Name(stored[0] or stored[-1])
+
+    class Team(pydantic.BaseModel, arbitrary_types_allowed=True):
+        names: list[Annotated[Name, pydantic.PlainValidator(upgrade), pydantic.PlainSerializer(lambda one: [one.name])]]
+
+    shop = Shop(Team, k={"names": [["Anna", "Annie"], ["Robert", "Bob"]]})
+    assert shop.run("rows['k'].names[1].name = ''") == {"k": {"names": [["Anna", "Annie"], [""]]}}
+
+
 def test_an_item_that_a_validator_converts_leaves_the_later_ones_in_their_positions() -> None:
     """The array has the cents, the euros of an earlier release, and a note of a later one."""
 

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 import msgspec
@@ -59,44 +60,47 @@ def _without_interfering_fields(
 
     Usually such a field is not unknown after all, as when a validator turns an old `name` into `first_name` and
     `last_name`, and would undo the method's change of those. To find it, we begin without any unknown field, and add
-    them one at a time.
+    them one at a time. Each trial encodes the whole row, so we try a field in many records together.
     """
     kept: set[_Field] = set()
     if not write.codec.reads_back(write.value, encode(kept.__contains__)):
         raise refusal(write, why_opaque(write.value))
+    unchanged = {id(addition) for addition in additions if addition.tree == addition.part.known}
 
-    def keep_if_readable(fields: set[_Field]) -> bool:
-        is_readable = write.codec.reads_back(write.value, encode((kept | fields).__contains__))
+    def with_field(name: Any, records: list[Addition]) -> bytes:
+        return encode((kept | {(id(record), name) for record in records}).__contains__)
+
+    def keep_if_readable(name: Any, records: list[Addition]) -> bool:
+        is_readable = write.codec.reads_back(write.value, with_field(name, records))
         if is_readable:
-            kept.update(fields)
+            kept.update((id(record), name) for record in records)
         return is_readable
 
-    def keep_each_readable(fields: list[_Field]) -> None:
-        """Find by bisection the records in which a field does no harm, and keep it there."""
-        if fields and not keep_if_readable(set(fields)) and len(fields) > 1:
-            middle = len(fields) // 2
-            keep_each_readable(fields[:middle])
-            keep_each_readable(fields[middle:])
+    def can_leave_out(name: Any, records: list[Addition]) -> bool:
+        if _has_same_classes(write, with_field(name, records)):
+            return True  # The field only changes a value.
+        # The field makes the row unreadable. It may go if a validator has converted it, because this release then
+        # stores the same data in its own fields. That is not true of a record which was read just as it is stored.
+        unconverted = [record for record in records if _was_read_as_stored(record.part)]
+        was_converted = any(_was_used(record.part, name) for record in records)
+        return was_converted and _has_same_classes(write, with_field(name, unconverted))
 
-    # Each trial encodes the whole row, so we first try a field in all records of a class together.
     holders: defaultdict[tuple[type, Any], list[Addition]] = defaultdict(list)
     for addition in additions:
         for name in addition.part.fields:
             holders[type(addition.value), name].append(addition)
     for (kind, name), records in holders.items():
-        in_all = {(id(record), name) for record in records}
-        if keep_if_readable(in_all):
+        if keep_if_readable(name, records):
             continue
-        # The field may be left out if it only changes a value, or if a validator used it when the row was read, because
-        # this release then stores the same data in its own fields. Leaving out any other field would lose data.
-        raw = encode((kept | in_all).__contains__)
-        if not (_has_same_classes(write, raw) or any(_was_used(record.part, name) for record in records)):
+        if not can_leave_out(name, records):
             why = f"this release cannot read a {kind.__name__} that has {name!r:.80}"
             raise refusal(write, f"{why}; run this command with a release that knows that field")
-        # A record that ignores the field must keep it, because there it may be the only copy of its value. We skip the
-        # records whose own class converts it, since each of those would cost us another trial.
-        encode(kept.__contains__)  # This takes the field out of their trees again.
-        keep_each_readable([(id(record), name) for record in records if not _class_converts(record, name)])
+        # A record that ignored the field keeps it, because there it may be the only copy of its value. If the command
+        # has changed one of those so that the field would take effect, only the unchanged ones keep it.
+        ignoring = [record for record in records if _was_ignored(record.part, name)]
+        with suppress(Exception):  # A validator of the whole list may raise anything if only some items have the field.
+            if not keep_if_readable(name, ignoring):
+                keep_if_readable(name, [record for record in ignoring if id(record) in unchanged])
     return encode(kept.__contains__)
 
 
@@ -147,21 +151,31 @@ def _has_same_classes(write: RowWrite, raw: bytes) -> bool:
     return Counter(map(type, records_in([back]))) == Counter(map(type, records_in([write.value])))
 
 
+def _was_read_as_stored(part: DecodedPart) -> bool:
+    """Whether each field that this release writes for a record is stored with just that value."""
+    if isinstance(part.stored, list):
+        return bool(part.stored[: len(part.known)] == part.known)
+    return bool(part.known.items() <= part.stored.items())
+
+
 def _was_used(part: DecodedPart, name: Any) -> bool:
-    """Whether a record would have been read differently without a stored field."""
+    """Whether a record's own class would have read it differently without a stored field."""
     if not isinstance(part.stored, dict) or isinstance(part.value, dict):
         return False
-    without = {other: item for other, item in part.stored.items() if other != name}
-    # `read_as` decodes a tree as a class, and returns the JSON of the result.
-    return read_as(type(part.value), without) != read_as(type(part.value), part.stored)
+    return _read_without(part, name) != read_as(type(part.value), part.stored)
 
 
-def _class_converts(record: Addition, name: Any) -> bool:
-    """Whether a record's own class would read its new tree, which lacks an unknown field, differently with that field.
-
-    A validator of an outer record may convert the field even if this returns False.
-    """
-    if not isinstance(record.tree, dict) or isinstance(record.value, dict):
+def _was_ignored(part: DecodedPart, name: Any) -> bool:
+    """Whether no validator, not even that of an outer record, has converted a stored field into the record's own."""
+    if _was_read_as_stored(part):
+        return True
+    if not isinstance(part.stored, dict) or isinstance(part.value, dict):
         return False
-    kind = type(record.value)
-    return read_as(kind, record.tree | {name: record.part.fields[name]}) != read_as(kind, record.tree)
+    # The difference may have another cause, such as a default that is not stored yet.
+    without = _read_without(part, name)
+    return without is not None and without == read_as(type(part.value), part.known)
+
+
+def _read_without(part: DecodedPart, name: Any) -> bytes | None:
+    """The JSON of the record that its class reads from the stored tree without one field, or None if it cannot."""
+    return read_as(type(part.value), {other: item for other, item in part.stored.items() if other != name})

@@ -324,6 +324,74 @@ def test_a_field_that_an_outer_validator_converts_stays_in_the_other_records(kin
     assert stored["k"]["people"] == [{"name": ""} if n in erased else one for n, one in enumerate(people)]
 
 
+def test_a_record_that_lacks_a_new_default_keeps_a_field_that_it_ignored() -> None:
+    class Person(pydantic.BaseModel):
+        name: str
+        age: int = 0
+
+        @pydantic.model_validator(mode="before")
+        @classmethod
+        def upgrade(cls, data: Any) -> Any:
+            return data | {"name": data["name"] or data.get("nick", "")}
+
+    shop = Shop(list[Person], k=[{"name": "Anna", "nick": "Annie"}, {"name": "", "nick": "Bob"}])
+    stored = shop.run("rows['k'][0].age, rows['k'][1].name = 7, ''")
+    assert stored == {"k": [{"name": "Anna", "age": 7, "nick": "Annie"}, {"name": "", "age": 0}]}
+
+
+@pytest.mark.parametrize("also_stored", [{}, {"cents": 100}])
+def test_a_validator_may_expect_an_old_field_in_all_items_or_in_none(also_stored) -> None:
+    class Line(pydantic.BaseModel):
+        cents: int
+
+    class Bill(pydantic.BaseModel):
+        lines: list[Line]
+
+        @pydantic.model_validator(mode="before")
+        @classmethod
+        def upgrade(cls, data: Any) -> Any:
+            is_old = any("euros" in line for line in data["lines"])
+            return {"lines": [{"cents": line["euros"] * 100} for line in data["lines"]]} if is_old else data
+
+    shop = Shop(Bill, k={"lines": [{"euros": 1} | also_stored] * 2})
+    assert shop.run("rows['k'].lines[0].cents = 150") == {"k": {"lines": [{"cents": 150}, {"cents": 100}]}}
+
+
+def test_a_converted_field_leaves_all_records_that_used_it_at_once() -> None:
+    """Otherwise the validator would refuse the second change."""
+
+    class Line(pydantic.BaseModel):
+        cents: int
+
+        @pydantic.model_validator(mode="before")
+        @classmethod
+        def upgrade(cls, data: Any) -> Any:
+            if "euros" in data and data.setdefault("cents", data["euros"] * 100) != data["euros"] * 100:
+                raise ValueError("euros and cents disagree")
+            return data
+
+    shop = Shop(list[Line], k=[{"euros": 1}, {"euros": 2}])
+    assert shop.run("rows['k'][0].cents = 150") == {"k": [{"cents": 150}, {"cents": 200}]}
+    assert shop.run("rows['k'][1].cents = 250") == {"k": [{"cents": 150}, {"cents": 250}]}
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_a_field_that_forbids_a_change_is_not_dropped_because_another_record_converted_it(order) -> None:
+    class Room(pydantic.BaseModel):
+        seats: int = 0
+
+        @pydantic.model_validator(mode="before")
+        @classmethod
+        def upgrade(cls, data: Any) -> Any:
+            data = {"seats": data.get("booked", 0)} | data
+            if data.get("booked", 0) > data["seats"]:
+                raise ValueError("overbooked")
+            return data
+
+    shop = Shop(list[Room], k=[{"booked": 4}, {"seats": 10, "booked": 8}][::order])
+    shop.refuses(f"rows['k'][::{order}][1].seats = 5", "'booked'")
+
+
 def test_an_item_that_a_validator_converts_in_one_array_stays_in_the_others() -> None:
     class Name(msgspec.Struct, array_like=True):
         name: str

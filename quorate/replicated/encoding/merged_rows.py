@@ -76,15 +76,6 @@ def _without_interfering_fields(
             kept.update((id(record), name) for record in records)
         return is_readable
 
-    def can_leave_out(name: Any, records: list[Addition]) -> bool:
-        if _has_same_classes(write, with_field(name, records)):
-            return True  # The field only changes a value.
-        # The field makes the row unreadable. It may go if a validator has converted it, because this release then
-        # stores the same data in its own fields. That is not true of a record which was read just as it is stored.
-        unconverted = [record for record in records if _was_read_as_stored(record.part)]
-        was_converted = any(_was_used(record.part, name) for record in records)
-        return was_converted and _has_same_classes(write, with_field(name, unconverted))
-
     holders: defaultdict[tuple[type, Any], list[Addition]] = defaultdict(list)
     for addition in additions:
         for name in addition.part.fields:
@@ -92,7 +83,7 @@ def _without_interfering_fields(
     for (kind, name), records in holders.items():
         if keep_if_readable(name, records):
             continue
-        if not can_leave_out(name, records):
+        if not _can_leave_out(write, name, records, with_field):
             why = f"this release cannot read a {kind.__name__} that has {name!r:.80}"
             raise refusal(write, f"{why}; run this command with a release that knows that field")
         # A record that ignored the field keeps it, because there it may be the only copy of its value. If the command
@@ -102,6 +93,19 @@ def _without_interfering_fields(
             if not keep_if_readable(name, ignoring):
                 keep_if_readable(name, [record for record in ignoring if id(record) in unchanged])
     return encode(kept.__contains__)
+
+
+def _can_leave_out(
+    write: RowWrite, name: Any, records: list[Addition], with_field: Callable[[Any, list[Addition]], bytes]
+) -> bool:
+    """Whether we may drop a field that keeps the row from reading back. `with_field` encodes a trial of the row."""
+    if _has_same_classes(write, with_field(name, records)):
+        return True  # The field only changes a value.
+    # The field makes the row unreadable. It may go if a validator has converted it, because this release then stores
+    # the same data in its own fields. That is not true of a record which was read just as it is stored.
+    unconverted = [record for record in records if _was_read_as_stored(record.part)]
+    was_converted = any(_was_used(record.part, name) for record in records)
+    return was_converted and _has_same_classes(write, with_field(name, unconverted))
 
 
 def _add_defaults(tree: Any, whole: Any) -> None:

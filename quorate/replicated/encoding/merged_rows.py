@@ -83,29 +83,20 @@ def _without_interfering_fields(
     for (kind, name), records in holders.items():
         if keep_if_readable(name, records):
             continue
-        if not _can_leave_out(write, name, records, with_field):
-            why = f"this release cannot read a {kind.__name__} that has {name!r:.80}"
-            raise refusal(write, f"{why}; run this command with a release that knows that field")
+        ignoring = [record for record in records if _was_ignored(record.part, name)]
+        # A field that makes the row unreadable may go only if a validator has converted it, because this release then
+        # stores the same data in its own fields. The records that ignored it must still be readable with it.
+        if not _has_same_classes(write, with_field(name, records)):
+            was_converted = any(_was_used(record.part, name) for record in records)
+            if not (was_converted and _has_same_classes(write, with_field(name, ignoring))):
+                why = f"this release cannot read a {kind.__name__} that has {name!r:.80}"
+                raise refusal(write, f"{why}; run this command with a release that knows that field")
         # A record that ignored the field keeps it, because there it may be the only copy of its value. If the command
         # has changed one of those so that the field would take effect, only the unchanged ones keep it.
-        ignoring = [record for record in records if _was_ignored(record.part, name)]
         with suppress(Exception):  # A validator of the whole list may raise anything if only some items have the field.
             if not keep_if_readable(name, ignoring):
                 keep_if_readable(name, [record for record in ignoring if id(record) in unchanged])
     return encode(kept.__contains__)
-
-
-def _can_leave_out(
-    write: RowWrite, name: Any, records: list[Addition], with_field: Callable[[Any, list[Addition]], bytes]
-) -> bool:
-    """Whether we may drop a field that keeps the row from reading back. `with_field` encodes a trial of the row."""
-    if _has_same_classes(write, with_field(name, records)):
-        return True  # The field only changes a value.
-    # The field makes the row unreadable. It may go if a validator has converted it, because this release then stores
-    # the same data in its own fields. That is not true of a record which was read just as it is stored.
-    unconverted = [record for record in records if _was_read_as_stored(record.part)]
-    was_converted = any(_was_used(record.part, name) for record in records)
-    return was_converted and _has_same_classes(write, with_field(name, unconverted))
 
 
 def _add_defaults(tree: Any, whole: Any) -> None:
@@ -155,13 +146,6 @@ def _has_same_classes(write: RowWrite, raw: bytes) -> bool:
     return Counter(map(type, records_in([back]))) == Counter(map(type, records_in([write.value])))
 
 
-def _was_read_as_stored(part: DecodedPart) -> bool:
-    """Whether each field that this release writes for a record is stored with just that value."""
-    if isinstance(part.stored, list):
-        return bool(part.stored[: len(part.known)] == part.known)
-    return bool(part.known.items() <= part.stored.items())
-
-
 def _was_used(part: DecodedPart, name: Any) -> bool:
     """Whether a record's own class would have read it differently without a stored field."""
     if not isinstance(part.stored, dict) or isinstance(part.value, dict):
@@ -171,13 +155,17 @@ def _was_used(part: DecodedPart, name: Any) -> bool:
 
 def _was_ignored(part: DecodedPart, name: Any) -> bool:
     """Whether no validator, not even that of an outer record, has converted a stored field into the record's own."""
-    if _was_read_as_stored(part):
+    if isinstance(part.stored, list):
+        return bool(part.stored[: len(part.known)] == part.known)
+    if part.known.items() <= part.stored.items():
         return True
-    if not isinstance(part.stored, dict) or isinstance(part.value, dict):
+    if isinstance(part.value, dict):
         return False
-    # The difference may have another cause, such as a default that is not stored yet.
-    without = _read_without(part, name)
-    return without is not None and without == read_as(type(part.value), part.known)
+    # The record was not read as it is stored, but that may have another cause, such as a new default. So we ask whether
+    # its class gives the same record without the field, and accepts the field beside its own.
+    kind = type(part.value)
+    beside_own = read_as(kind, part.known | {name: part.stored[name]})
+    return beside_own is not None and beside_own == _read_without(part, name)
 
 
 def _read_without(part: DecodedPart, name: Any) -> bytes | None:

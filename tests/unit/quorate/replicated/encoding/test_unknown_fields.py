@@ -376,9 +376,11 @@ def test_a_converted_field_leaves_all_records_that_used_it_at_once() -> None:
 
 
 @pytest.mark.parametrize("order", [1, -1])
-def test_a_field_that_forbids_a_change_is_not_dropped_because_another_record_converted_it(order) -> None:
+@pytest.mark.parametrize("note", [{}, {"note": ""}], ids=["new default", "complete"])
+def test_a_field_that_forbids_a_change_is_not_dropped_because_another_record_converted_it(order, note) -> None:
     class Room(pydantic.BaseModel):
         seats: int = 0
+        note: str = ""
 
         @pydantic.model_validator(mode="before")
         @classmethod
@@ -388,7 +390,7 @@ def test_a_field_that_forbids_a_change_is_not_dropped_because_another_record_con
                 raise ValueError("overbooked")
             return data
 
-    shop = Shop(list[Room], k=[{"booked": 4}, {"seats": 10, "booked": 8}][::order])
+    shop = Shop(list[Room], k=[{"booked": 4}, {"seats": 10, "booked": 8} | note][::order])
     shop.refuses(f"rows['k'][::{order}][1].seats = 5", "'booked'")
 
 

@@ -228,7 +228,7 @@ class Trial:
                 self.placed.append(number)
                 self.expect(shop.finds(old), f"order {old} was not found")
             except ClientError as error:
-                errors.append(error)
+                errors.append(f"at {datetime.now(UTC):%H:%M:%S} UTC: {error!r}")  # To find it in the servers' logs.
             waits_s.append(time.monotonic() - began)
 
         with self.client() as client:

@@ -21,7 +21,7 @@ import msgspec
 
 from quorate.replicated.encoding.decoded_parts import DecodedPart, array_length, records_in
 from quorate.replicated.encoding.field_owners import Addition, RowWrite, refusal
-from quorate.replicated.encoding.json_trees import parse, read_as
+from quorate.replicated.encoding.json_trees import parse, parts_of, read_as
 from quorate.replicated.encoding.owner_errors import why_opaque
 from quorate.replicated.encoding.values import to_json
 
@@ -91,10 +91,15 @@ def _without_interfering_fields(
             if not (was_converted and _has_same_classes(write, with_field(name, ignoring))):
                 why = f"this release cannot read a {kind.__name__} that has {name!r:.80}"
                 raise refusal(write, f"{why}; run this command with a release that knows that field")
-        # A record that ignored the field keeps it, because there it may be the only copy of its value. If the command
-        # has changed one of those so that the field would take effect, only the unchanged ones keep it.
+        # A record that ignored the field keeps it, because there it may be the only copy of its value. Only those lose
+        # it that the command has changed so that the field would take effect. If the effect shows in some other record,
+        # we cannot tell which one has caused it, and only the unchanged records keep the field.
         with suppress(Exception):  # A validator of the whole list may raise anything if only some items have the field.
-            if not keep_if_readable(name, ignoring):
+            misread = _misread(write, with_field(name, ignoring), kind)
+            harmless = [
+                record for record in ignoring if id(record) in unchanged or to_json(record.value) not in misread
+            ]
+            if not keep_if_readable(name, harmless):
                 keep_if_readable(name, [record for record in ignoring if id(record) in unchanged])
     return encode(kept.__contains__)
 
@@ -134,16 +139,30 @@ def _set_fields(addition: Addition, original: Any, keeps: _FieldFilter) -> None:
         tree.extend(map(fields.get, positions[: last_kept + 1]))
 
 
+def _decoded(write: RowWrite, raw: bytes) -> list[Any]:
+    """A list of the value that a trial of the row decodes to, which is empty if this release cannot read the trial."""
+    try:
+        return [write.codec.decode(write.codec.with_stored_names(raw), write.key)]
+    except TypeError:
+        return []
+
+
 def _has_same_classes(write: RowWrite, raw: bytes) -> bool:
     """Whether `raw` can be read, and gives records of the same classes as the row's value has.
 
     An added field can make a union choose another member.
     """
-    try:
-        back = write.codec.decode(write.codec.with_stored_names(raw), write.key)
-    except TypeError:
-        return False
-    return Counter(map(type, records_in([back]))) == Counter(map(type, records_in([write.value])))
+    back = _decoded(write, raw)
+    return bool(back) and Counter(map(type, records_in(back))) == Counter(map(type, records_in([write.value])))
+
+
+def _misread(write: RowWrite, raw: bytes, kind: type) -> Counter[bytes]:
+    """The JSON of those records of a class that the row's value has, but that `raw` does not give back."""
+    wanted, got = (
+        Counter(to_json(part) for part in parts_of(rows) if type(part) is kind)
+        for rows in ([write.value], _decoded(write, raw))
+    )
+    return wanted - got
 
 
 def _was_used(part: DecodedPart, name: Any) -> bool:
@@ -163,9 +182,15 @@ def _was_ignored(part: DecodedPart, name: Any) -> bool:
         return False
     # The record was not read as it is stored, but that may have another cause, such as a new default. So we ask whether
     # its class gives the same record without the field, and accepts the field beside its own.
-    kind = type(part.value)
-    beside_own = read_as(kind, part.known | {name: part.stored[name]})
-    return beside_own is not None and beside_own == _read_without(part, name)
+    beside_own = read_as(type(part.value), part.known | {name: part.stored[name]})
+    without, again = _read_without(part, name), _read_without(part, name)
+    if beside_own is None or without is None or again is None:
+        return False
+    if without == again:
+        return beside_own == without
+    # Some default is random, so we compare only the fields that two reads agree on.
+    own, first, second = map(parse, (beside_own, without, again))
+    return all(first.get(place) == item for place, item in own.items() if first.get(place) == second.get(place))
 
 
 def _read_without(part: DecodedPart, name: Any) -> bytes | None:

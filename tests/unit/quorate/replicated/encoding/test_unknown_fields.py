@@ -2,6 +2,7 @@
 
 import copy  # noqa: F401 - the programs use it
 import json
+import uuid
 from dataclasses import dataclass, field, replace  # noqa: F401
 from typing import Annotated, Any, Generic, Literal, TypedDict, TypeVar
 
@@ -308,9 +309,10 @@ class NameRecord:
     name: str
 
 
-@pytest.mark.parametrize(("kind", "erase"), [(NameDict, "one['name'] = ''"), (NameRecord, "one.name = ''")])
+@pytest.mark.parametrize(("kind", "name"), [(NameDict, "one['name']"), (NameRecord, "one.name")])
 @pytest.mark.parametrize("erased", [[0], [4], [1, 2, 6], range(7)])
-def test_a_field_that_an_outer_validator_converts_stays_in_the_other_records(kind, erase, erased) -> None:
+@pytest.mark.parametrize("suffix", ["", "!"], ids=["others unchanged", "others changed"])
+def test_a_field_that_an_outer_validator_converts_stays_in_the_other_records(kind, name, erased, suffix) -> None:
     class Team(pydantic.BaseModel):
         people: list[kind]
 
@@ -320,8 +322,10 @@ def test_a_field_that_an_outer_validator_converts_stays_in_the_other_records(kin
             return {"people": [one | {"name": one["name"] or one.get("nick", "")} for one in data["people"]]}
 
     people = [{"name": f"name {number}", "nick": f"nick {number}"} for number in range(7)]
-    stored = Shop(Team, k={"people": people}).run(f"for n in {erased}: one = rows['k'].people[n]; {erase}")
-    assert stored["k"]["people"] == [{"name": ""} if n in erased else one for n, one in enumerate(people)]
+    program = f"for n, one in enumerate(rows['k'].people): {name} = '' if n in {erased} else {name} + {suffix!r}"
+    assert Shop(Team, k={"people": people}).run(program)["k"]["people"] == [
+        {"name": ""} if n in erased else one | {"name": one["name"] + suffix} for n, one in enumerate(people)
+    ]
 
 
 def test_a_record_that_lacks_a_new_default_keeps_a_field_that_it_ignored() -> None:
@@ -337,6 +341,21 @@ def test_a_record_that_lacks_a_new_default_keeps_a_field_that_it_ignored() -> No
     shop = Shop(list[Person], k=[{"name": "Anna", "nick": "Annie"}, {"name": "", "nick": "Bob"}])
     stored = shop.run("rows['k'][0].age, rows['k'][1].name = 7, ''")
     assert stored == {"k": [{"name": "Anna", "age": 7, "nick": "Annie"}, {"name": "", "age": 0}]}
+
+
+def test_a_record_that_lacks_a_random_default_keeps_a_field_that_it_ignored() -> None:
+    class Person(pydantic.BaseModel):
+        name: str
+        id: uuid.UUID = pydantic.Field(default_factory=uuid.uuid4)
+
+        @pydantic.model_validator(mode="before")
+        @classmethod
+        def upgrade(cls, data: Any) -> Any:
+            return data | {"name": data["name"] or data.get("nick", "")}
+
+    shop = Shop(list[Person], k=[{"name": "Anna", "nick": "Annie"}, {"name": "Robert", "nick": "Bob"}])
+    stored = shop.run("rows['k'][1].name = ''")["k"]
+    assert [(one["name"], one.get("nick")) for one in stored] == [("Anna", "Annie"), ("", None)]
 
 
 @pytest.mark.parametrize("also_stored", [{}, {"cents": 100}])

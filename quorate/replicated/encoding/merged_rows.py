@@ -178,19 +178,19 @@ def _was_ignored(part: DecodedPart, name: Any) -> bool:
         return bool(part.stored[: len(part.known)] == part.known)
     if part.known.items() <= part.stored.items():
         return True
-    if isinstance(part.value, dict):
+    # The record was not read as it is stored. If a field that is not stored has got the same value, as when `{"qty":0}`
+    # becomes `{"count":0}`, we cannot tell a conversion from a default. Either way, the record still has that value.
+    added = [item for place, item in part.known.items() if place not in part.stored]
+    if isinstance(part.value, dict) or part.stored[name] in added:
         return False
-    # The record was not read as it is stored, but that may have another cause, such as a new default. So we ask whether
-    # its class gives the same record without the field, and accepts the field beside its own.
-    beside_own = read_as(type(part.value), part.known | {name: part.stored[name]})
-    without, again = _read_without(part, name), _read_without(part, name)
-    if beside_own is None or without is None or again is None:
+    # Otherwise the record's class must give the same record without the field. A random default differs in every read,
+    # so we compare only the fields that two reads agree on.
+    kind = type(part.value)
+    reads = read_as(kind, part.known), _read_without(part, name), read_as(kind, part.stored), read_as(kind, part.stored)
+    known, without, first, second = (parse(read or b"null") for read in reads)
+    if not all(isinstance(tree, dict) for tree in (known, without, first, second)):
         return False
-    if without == again:
-        return beside_own == without
-    # Some default is random, so we compare only the fields that two reads agree on.
-    own, first, second = map(parse, (beside_own, without, again))
-    return all(first.get(place) == item for place, item in own.items() if first.get(place) == second.get(place))
+    return all(without.get(place) == item for place, item in known.items() if first.get(place) == second.get(place))
 
 
 def _read_without(part: DecodedPart, name: Any) -> bytes | None:

@@ -1,6 +1,7 @@
 """Old code changes rows that have fields of newer code.  The stories look at the stored JSON."""
 
 import copy  # noqa: F401 - the programs use it
+import itertools
 import json
 import uuid
 from dataclasses import dataclass, field, replace  # noqa: F401
@@ -411,6 +412,42 @@ def test_a_field_that_forbids_a_change_is_not_dropped_because_another_record_con
 
     shop = Shop(list[Room], k=[{"booked": 4}, {"seats": 10, "booked": 8} | note][::order])
     shop.refuses(f"rows['k'][::{order}][1].seats = 5", "'booked'")
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_a_value_that_a_validator_cannot_convert_is_not_dropped(order) -> None:
+    class Person(pydantic.BaseModel):
+        email: str | None = None
+        age: int = 0
+
+        @pydantic.model_validator(mode="before")
+        @classmethod
+        def upgrade(cls, data: Any) -> Any:
+            if "contact" in data and "email" in data:
+                raise ValueError("give only one of them")
+            return {"email": data["contact"]} if "@" in data.get("contact", "") else data
+
+    shop = Shop(list[Person], k=[{"contact": "ann@example.org"}, {"contact": "555-1234"}][::order])
+    shop.refuses("rows['k'][0].age = 7", "'contact'")
+
+
+@pytest.mark.parametrize("default", [int, itertools.count(100).__next__], ids=["constant", "varying"])
+def test_a_converted_field_does_not_stay_behind_to_forbid_a_later_change(default) -> None:
+    class Stock(pydantic.BaseModel):
+        count: int = pydantic.Field(default_factory=default)
+        reserved: int = 0
+
+        @pydantic.model_validator(mode="before")
+        @classmethod
+        def upgrade(cls, data: Any) -> Any:
+            if "qty" in data and data.get("reserved", 0) > data["qty"]:
+                raise ValueError("too many are reserved")
+            return data | {"count": data["qty"]} if "qty" in data else data
+
+    shop = Shop(list[Stock], k=[{"qty": 3}, {"qty": 0}])
+    shop.run("rows['k'][0].count, rows['k'][0].reserved = 9, 4")
+    stored = shop.run("rows['k'][1].count, rows['k'][1].reserved = 5, 2")
+    assert stored == {"k": [{"count": 9, "reserved": 4}, {"count": 5, "reserved": 2}]}
 
 
 def test_an_item_that_a_validator_converts_in_one_array_stays_in_the_others() -> None:

@@ -21,7 +21,7 @@ import msgspec
 
 from quorate.replicated.encoding.decoded_parts import DecodedPart, array_length, records_in
 from quorate.replicated.encoding.field_owners import Addition, RowWrite, refusal
-from quorate.replicated.encoding.json_trees import parse, parts_of, read_as
+from quorate.replicated.encoding.json_trees import fields_set, parse, parts_of, read_as
 from quorate.replicated.encoding.owner_errors import why_opaque
 from quorate.replicated.encoding.values import to_json
 
@@ -169,7 +169,8 @@ def _was_used(part: DecodedPart, name: Any) -> bool:
     """Whether a record's own class would have read it differently without a stored field."""
     if not isinstance(part.stored, dict) or isinstance(part.value, dict):
         return False
-    return _read_without(part, name) != read_as(type(part.value), part.stored)
+    kind = type(part.value)
+    return read_as(kind, _stored_without(part, name)) != read_as(kind, part.stored)
 
 
 def _was_ignored(part: DecodedPart, name: Any) -> bool:
@@ -178,21 +179,21 @@ def _was_ignored(part: DecodedPart, name: Any) -> bool:
         return bool(part.stored[: len(part.known)] == part.known)
     if part.known.items() <= part.stored.items():
         return True
-    # The record was not read as it is stored. If a field that is not stored has got the same value, as when `{"qty":0}`
-    # becomes `{"count":0}`, we cannot tell a conversion from a default. Either way, the record still has that value.
-    added = [item for place, item in part.known.items() if place not in part.stored]
-    if isinstance(part.value, dict) or part.stored[name] in added:
+    if isinstance(part.value, dict):
+        return False
+    # A conversion may give the default, as when `{"is_admin":false}` becomes `{"role":"member"}`. Equal values prove
+    # nothing, because they may be a coincidence, but a Pydantic model knows which of its fields were given a value.
+    kind, rest = type(part.value), _stored_without(part, name)
+    if fields_set(kind, part.stored) != fields_set(kind, rest):
         return False
     # Otherwise the record's class must give the same record without the field. A random default differs in every read,
     # so we compare only the fields that two reads agree on.
-    kind = type(part.value)
-    reads = read_as(kind, part.known), _read_without(part, name), read_as(kind, part.stored), read_as(kind, part.stored)
+    reads = (read_as(kind, tree) for tree in (part.known, rest, part.stored, part.stored))
     known, without, first, second = (parse(read or b"null") for read in reads)
     if not all(isinstance(tree, dict) for tree in (known, without, first, second)):
         return False
     return all(without.get(place) == item for place, item in known.items() if first.get(place) == second.get(place))
 
 
-def _read_without(part: DecodedPart, name: Any) -> bytes | None:
-    """The JSON of the record that its class reads from the stored tree without one field, or None if it cannot."""
-    return read_as(type(part.value), {other: item for other, item in part.stored.items() if other != name})
+def _stored_without(part: DecodedPart, name: Any) -> dict[Any, Any]:
+    return {other: item for other, item in part.stored.items() if other != name}

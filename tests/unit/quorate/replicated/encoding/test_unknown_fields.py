@@ -450,6 +450,39 @@ def test_a_converted_field_does_not_stay_behind_to_forbid_a_later_change(default
     assert stored == {"k": [{"count": 9, "reserved": 4}, {"count": 5, "reserved": 2}]}
 
 
+@pytest.mark.parametrize("order", [1, -1])
+def test_an_old_value_that_converts_to_the_default_does_not_forbid_a_change(order) -> None:
+    class Member(pydantic.BaseModel, extra="forbid"):
+        name: str
+        role: str = "member"
+
+        @pydantic.model_validator(mode="before")
+        @classmethod
+        def upgrade(cls, data: Any) -> Any:
+            if "is_admin" in data and "role" not in data:
+                data["role"] = "admin" if data.pop("is_admin") else "member"
+            return data
+
+    shop = Shop(list[Member], k=[{"name": "Bob", "is_admin": False}, {"name": "Ann", "is_admin": True}][::order])
+    stored = shop.run(f"rows['k'][::{order}][1].name = 'Anna'")["k"]
+    assert stored[::order] == [{"name": "Bob", "role": "member"}, {"name": "Anna", "role": "admin"}]
+
+
+@pytest.mark.parametrize("default", [1, True, 2])
+def test_a_record_keeps_an_ignored_field_whose_value_equals_an_unrelated_default(default) -> None:
+    class Line(pydantic.BaseModel):
+        label: str
+        copies: bool | int = default
+
+        @pydantic.model_validator(mode="before")
+        @classmethod
+        def upgrade(cls, data: Any) -> Any:
+            return data | {"label": f"shelf {data['shelf']}"} if not data["label"] and "shelf" in data else data
+
+    shop = Shop(list[Line], k=[{"label": "tea", "shelf": 1}, {"label": "", "shelf": 4}])
+    assert [line.get("shelf") for line in shop.run("rows['k'][1].label = ''")["k"]] == [1, None]
+
+
 def test_an_item_that_a_validator_converts_in_one_array_stays_in_the_others() -> None:
     class Name(msgspec.Struct, array_like=True):
         name: str

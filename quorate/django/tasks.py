@@ -280,14 +280,16 @@ class TaskBackend(BaseTaskBackend):
         error = TimeoutError(f"the task ran for longer than time_limit_s={self._limit_s:g}")
         timer = Timer(self._limit_s, copy_context().run, (self._finish_at_limit, deepcopy(row), error))
         timer.daemon = True
+        deadline = monotonic() + self._limit_s
         timer.start()
         try:
             if iscoroutinefunction(task.func):
                 return async_to_sync(asyncio.wait_for)(task.acall(*args, **result.kwargs), self._limit_s)
             return task.call(*args, **result.kwargs)
         except TimeoutError:
-            # Wait for the timer, because it may be running just now, and may still set the cause.
-            timer.cancel()
+            if monotonic() < deadline:
+                timer.cancel()  # The error is the task's own, and has nothing to do with our limit.
+            # Wait for the timer, because it may still set the cause. On a busy machine it may not even have woken yet.
             timer.join()
             # The timer has found an outage, and has recorded nothing. With that cause, `_run` lets the task run again.
             if error.__cause__:

@@ -10,7 +10,7 @@ from datetime import date, datetime, timedelta, timezone
 from decimal import Decimal
 from enum import Enum
 from itertools import product
-from threading import Event
+from threading import Event, Timer
 from unittest.mock import Mock, patch
 from uuid import uuid4
 
@@ -521,6 +521,10 @@ class Tasks(SimpleTestCase):
             client.drain(60)
         result.refresh()
         assert (result.status, result.attempts) == ("SUCCESSFUL", 2)
+
+    def test_it_also_runs_again_if_a_busy_machine_wakes_the_timer_late(self):
+        with patch("quorate.django.tasks.Timer", lambda limit_s, *call: Timer(limit_s + 0.5, *call)):
+            self.test_a_task_that_reaches_its_time_limit_in_an_outage_runs_again()
 
     def test_a_subclass_keeps_its_task_class(self):
         class Backend(TaskBackend):

@@ -280,14 +280,23 @@ class TaskBackend(BaseTaskBackend):
         error = TimeoutError(f"the task ran for longer than time_limit_s={self._limit_s:g}")
         timer = Timer(self._limit_s, copy_context().run, (self._finish_at_limit, deepcopy(row), error))
         timer.daemon = True
-        deadline = monotonic() + self._limit_s
+
+        async def call_within_limit() -> Any:
+            timeout = asyncio.timeout(self._limit_s)
+            try:
+                async with timeout:
+                    return await task.acall(*args, **result.kwargs)
+            finally:
+                if timeout.expired():  # The task may have caught its cancellation, and returned a part of its result.
+                    raise error
+
         timer.start()
         try:
             if iscoroutinefunction(task.func):
-                return async_to_sync(asyncio.wait_for)(task.acall(*args, **result.kwargs), self._limit_s)
+                return async_to_sync(call_within_limit)()
             return task.call(*args, **result.kwargs)
-        except TimeoutError:
-            if monotonic() < deadline:
+        except TimeoutError as raised:
+            if raised is not error:
                 timer.cancel()  # The error is the task's own, and has nothing to do with our limit.
             # Wait for the timer, because it may still set the cause. On a busy machine it may not even have woken yet.
             timer.join()

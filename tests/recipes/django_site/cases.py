@@ -352,6 +352,23 @@ async def hang_async():
     await asyncio.Event().wait()
 
 
+@tasks.task(takes_context=True)
+async def catch_cancellation(context, raises):
+    if context.attempt > 1:
+        return "whole"
+    released.set()
+    with suppress(asyncio.CancelledError):
+        await asyncio.Event().wait()
+    if raises:
+        raise RuntimeError("interrupted")
+    return "partial"
+
+
+def late_timer():
+    """Wake the timer of a task's time limit late, as a busy machine does."""
+    return patch("quorate.django.tasks.Timer", lambda limit_s, *call: Timer(limit_s + 0.5, *call))
+
+
 def status_after(seconds, result):
     with tasks.default_task_backend.worker():
         client.drain(seconds)
@@ -502,8 +519,8 @@ class Tasks(SimpleTestCase):
         with patch("quorate.django.tasks._PROMPT_S", 60):  # A busy machine is not an outage.
             assert (status_after(600, result := meet_outages.enqueue(1)), result.attempts) == ("FAILED", 1)
 
-    def test_a_task_that_reaches_its_time_limit_in_an_outage_runs_again(self):
-        result, queue = hang_once.enqueue(), tasks_of("default", "default")
+    def assert_runs_again_after_its_time_limit_in_an_outage(self, result):
+        queue = tasks_of("default", "default")
         outages = [False, True]  # The outage lasts for two requests.
 
         def find(task_id):
@@ -522,9 +539,26 @@ class Tasks(SimpleTestCase):
         result.refresh()
         assert (result.status, result.attempts) == ("SUCCESSFUL", 2)
 
+    def test_a_task_that_reaches_its_time_limit_in_an_outage_runs_again(self):
+        self.assert_runs_again_after_its_time_limit_in_an_outage(hang_once.enqueue())
+
     def test_it_also_runs_again_if_a_busy_machine_wakes_the_timer_late(self):
-        with patch("quorate.django.tasks.Timer", lambda limit_s, *call: Timer(limit_s + 0.5, *call)):
-            self.test_a_task_that_reaches_its_time_limit_in_an_outage_runs_again()
+        with late_timer():
+            self.assert_runs_again_after_its_time_limit_in_an_outage(hang_once.enqueue())
+
+    def test_it_also_runs_again_if_it_catches_its_cancellation(self):
+        for raises in False, True:
+            self.assert_runs_again_after_its_time_limit_in_an_outage(result := catch_cancellation.enqueue(raises))
+            assert result.return_value == "whole"
+
+    def test_a_task_that_catches_its_cancellation_still_fails_at_its_time_limit(self):
+        self.addCleanup(released.clear)
+        for raises in False, True:
+            result = catch_cancellation.enqueue(raises)
+            with late_timer(), TaskBackend("default", {"OPTIONS": {"time_limit_s": 0.05}}).worker():
+                client.drain()
+            result.refresh()
+            assert (result.status, result.attempts, result.errors[0].exception_class) == ("FAILED", 1, TimeoutError)
 
     def test_a_subclass_keeps_its_task_class(self):
         class Backend(TaskBackend):

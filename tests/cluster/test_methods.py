@@ -101,7 +101,9 @@ def test_the_manuals_command_adds_up_all_processes_and_servers(cluster):
     assert 'quorate_method_seconds_count{class="bookings",method="Desk.book"} 3.0' in metrics
     assert SECRET not in metrics + page(third, "/v1/methods")
 
-    first.ask("actors.kill", {"target": f"gateway@{first.actor('gateway')['incarnation']}"})
+    killed = first.actor("gateway")["incarnation"]
+    first.ask("actors.kill", {"target": f"gateway@{killed}"})
+    wait_until("the gateway has restarted", lambda: first.actor("gateway")["incarnation"] > killed)
     figures(third, "Desk.book", 6)
     second.kill()
     head, row, note = third.cli(*arguments).out.splitlines()

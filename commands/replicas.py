@@ -134,11 +134,7 @@ def _prepare(remote: Remote, name: str) -> None:
     if chosen is None:
         raise QuorateError(f"there is no server named {name}. `raft peers` lists the servers")
     status = replace(remote, address=chosen["address"]).ask("status")
-    # During a dispute, `sides` lists the groups of servers whose stores are equal. Old releases do not report it.
-    if "sides" not in status:
-        raise QuorateError(
-            f"no store was chosen, because {name} runs release {status['version']}. Upgrade that server first"
-        )
+    # During a dispute, `sides` lists the groups of servers whose stores are equal.
     if not status["sides"]:
         raise QuorateError(
             f"no store was chosen, because {name} does not know of any stores that differ. Run `verify` to compare them"

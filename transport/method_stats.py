@@ -85,8 +85,7 @@ COUNTERS: Final = ("errors", "rows_read", "rows_written", "fetches", "lost_commi
 class MethodReport(Struct, frozen=True, forbid_unknown_fields=True):
     """A client's figures since its last report, or all figures of one server.
 
-    The figures of the instances travel at the end of the first row. A server of 0.11.0 skips them there, whereas it
-    would refuse a report with another field.
+    The figures of the instances travel at the end of the first row, where the previous release expects them.
     """
 
     methods: Annotated[list[MethodStats], Meta(max_length=METHODS_MAX + 1)]

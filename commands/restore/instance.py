@@ -58,7 +58,6 @@ from storage.kv.messages.layout import (
 from storage.kv.messages.protocol import Failed, Page, decode_result, encode, list_keys
 from storage.kv.messages.restore_protocol import RestoreInstance
 from storage.kv.tables.restores import HOLD_MS
-from storage.levels import INSTANCE_RESTORE_LEVEL
 from transport.client.errors import ClientError, NoLeader, OutcomeUnknown, Refused
 from transport.util.text import amount, escaped
 
@@ -84,11 +83,6 @@ def restore_instance(
         cluster.find_others()
         status = cluster.ask(current_status)
         check_server(status)
-        if status["level"] < INSTANCE_RESTORE_LEVEL:
-            raise BackupError(
-                f"the restore of one instance needs level {INSTANCE_RESTORE_LEVEL}, but the cluster is at level "
-                f"{status['level']}. Finish the upgrade first, as `quorate status` explains; {_UNCHANGED}"
-            )
         if not force:
             check_cluster(backup.head.cluster_id, status["cluster_id"], status["store_keys"], owner)
         rows = _checked_rows(cluster, backup, accepted, lacks_writes=backup.head.cluster_id != status["cluster_id"])

@@ -19,7 +19,6 @@ from typing import BinaryIO, Final
 from actors.app import STORE
 from commands.backups.moment import CLOCK_SKEW_S
 from commands.backups.restore_upload import ClusterConnection, current_status
-from commands.common.instance_names import amid_restore
 from commands.common.printing import say
 from commands.common.remote import Remote
 from quorate.errors import StoreFull
@@ -39,7 +38,6 @@ from storage.kv.messages.etcd_protocol import (
 from storage.kv.messages.keys import key_bytes, key_text
 from storage.kv.messages.protocol import Failed, Page, decode_result, encode, etcd_result, list_keys
 from storage.kv.state.records import is_lock
-from storage.levels import INSTANCE_RESTORE_LEVEL
 from transport.client.errors import BadRequest, Refused
 from transport.frozen_texts import RESTORE_GIVEN_UP, STORE_FULL
 from transport.util.text import counted
@@ -88,9 +86,6 @@ def restore_keys(
                 err=True,
             )
             return None
-        # The backup has a half-restored instance, which the servers can complete only from this level on.
-        if survey.mixed_instance and status["level"] < INSTANCE_RESTORE_LEVEL:
-            raise amid_restore(survey.mixed_instance, "the backup")
         store_keys = status["store_keys"]
         if (
             store_keys

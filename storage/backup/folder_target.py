@@ -12,10 +12,6 @@ that, because a frozen writer would hold the lock for ever. Instead it takes the
 Of two puts that overlap, at least one finds the other's draft in step 2. That draft has then either been renamed, which
 step 3 shows, or can never be renamed. So they cannot both replace the same version.
 
-The previous release, 0.11.0, removes no drafts, and compares and renames under an exclusive `flock`. So a put takes
-that lock too, but shared, which keeps out only those old writers. Once the cluster's level has risen to
-FOLDER_WAITS_FOR_NOBODY_LEVEL, no old writer is a member. A put then removes their drafts instead of waiting for them.
-
 The target's own folder is never created, and a missing one never counts as empty, because it may be on a volume that is
 not mounted. A folder below it is created by its first write.
 
@@ -27,23 +23,18 @@ from __future__ import annotations
 
 import os
 import random
-import re
 import secrets
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from hashlib import sha256
 from pathlib import Path
 from typing import BinaryIO, Final
 
 from storage.backup.target import SMALL_BYTES_MAX, Entry, LostRaceError, Stored, Target, TargetCall
-from storage.levels import FOLDER_WAITS_FOR_NOBODY_LEVEL
-from transport.system.disk import full_sync, lock_file, sync, unlock_file
+from transport.system.disk import full_sync, sync
 
-_LOCK: Final = ".quorate-target.lock"
 _DRAFT: Final = ".quorate-target.{}.part"
-_DRAFT_UNDER_LOCK: Final = re.compile(r"\.quorate-target\.[0-9a-f]+\.part")
-"""The drafts of the previous release do not say which name they are for."""
 _PAUSE_S: Final = 0.005
 _LEFT_OVER_S: Final = 3600.0
 """A draft that was not written to for so long is that of a killed process."""
@@ -55,17 +46,16 @@ class FolderTarget(Target):
     """The files of one folder.
 
     top: the target's own folder, if this one lies below it.
-    level: returns the level of the cluster that writes, or 0 if that is unknown, as the default `int` does.
     """
 
-    def __init__(self, folder: Path, top: Path | None = None, level: Callable[[], int] = int) -> None:
-        self._folder, self._level = folder.absolute(), level
+    def __init__(self, folder: Path, top: Path | None = None) -> None:
+        self._folder = folder.absolute()
         self._top = top or self._folder
         super().__init__(str(self._folder))
 
     def below(self, folder: str) -> Target:
         """A folder in this one."""
-        return FolderTarget(self._folder / folder, self._top, self._level)
+        return FolderTarget(self._folder / folder, self._top)
 
     def _read(self, name: str, bytes_max: int) -> Stored | None:
         if (file := self._open(name)) is None:
@@ -104,14 +94,12 @@ class FolderTarget(Target):
         """Take steps 1 to 4 once. Returns False if another writer has removed the draft. Raises LostRaceError."""
         # The file names of all drafts for `name` contain this label, a hash of `name`, by which rivals find each other.
         label = f"put-{_version(name.encode())[:16]}"
-        with self._draft([data], label) as draft, self._locked(call) as has_lock:
-            drafts = [
+        with self._draft([data], label) as draft:
+            rivals = [
                 file_name
                 for file_name in os.listdir(self._folder)
-                if file_name.startswith(".") and file_name != draft.name
+                if file_name.startswith(".") and label in file_name and file_name != draft.name
             ]
-            # Without the lock, a writer of the previous release is in the middle of a put, perhaps of this name.
-            rivals = [name for name in drafts if label in name or (not has_lock and _DRAFT_UNDER_LOCK.fullmatch(name))]
             if rivals:
                 # If this put has lost already, it raises here, and need not make its rivals begin again.
                 self._check_version(name, replaces)
@@ -203,34 +191,6 @@ class FolderTarget(Target):
         finally:
             with suppress(OSError):
                 draft.unlink()
-
-    @contextmanager
-    def _locked(self, call: TargetCall) -> Iterator[bool]:
-        """Hold the shared lock, which keeps the writers of the previous release out, and yield True.
-
-        If such a writer has the lock, wait for it. From FOLDER_WAITS_FOR_NOBODY_LEVEL on, yield False instead.
-        """
-        with open(self._folder / _LOCK, "a+b", opener=_private) as lock:
-            has_lock = _share(lock)
-            while not has_lock and self._level() < FOLDER_WAITS_FOR_NOBODY_LEVEL:
-                call.check()
-                time.sleep(_PAUSE_S)
-                has_lock = _share(lock)
-            try:
-                yield has_lock
-            finally:
-                unlock_file(lock.fileno())  # closing is not enough if the process has forked meanwhile
-
-
-def _share(lock: BinaryIO) -> bool:
-    """Try to take the lock as a shared one. Returns False if a writer of the previous release holds it."""
-    try:
-        lock_file(lock.fileno(), shared=True)
-    except BlockingIOError:
-        return False
-    except OSError as error:
-        raise OSError(f"it has no file locks ({error.strerror}): use another folder or a bucket") from None
-    return True
 
 
 def _private(path: str, flags: int) -> int:

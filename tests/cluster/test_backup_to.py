@@ -1,13 +1,11 @@
 """Servers that back up into a folder by themselves, and the commands with such a folder."""
 
-import fcntl
-
 import pytest
 
 from quorate import SyncClient
 from storage.backup.catalog import name_of
 from storage.backup.file_format import BackupReader, BackupWriter, Head
-from storage.levels import FOLDER_WAITS_FOR_NOBODY_LEVEL
+from tests.support import hanging_target
 from tests.support.backups import backed_up, failing
 from tests.support.guests import APP
 from tests.support.waiting import DEADLINE_S, wait_until
@@ -105,23 +103,11 @@ def test_a_failing_target_is_shown_and_the_cluster_goes_on(cluster, folder):
 
 @pytest.mark.slow
 def test_a_hanging_target_holds_neither_a_write_nor_the_stop(cluster, folder):
-    """The locks of the folder and its log are never released, so the write does not get there."""
-    server = start(cluster, folder, "--stop-timeout", "2", "--max-level", str(FOLDER_WAITS_FOR_NOBODY_LEVEL - 1))
-    with (folder / ".quorate-target.lock").open("ab") as top, (folder / "log/.quorate-target.lock").open("ab") as log:
-        for lock in top, log:
-            fcntl.flock(lock, fcntl.LOCK_EX)
+    cluster.program = hanging_target.PROGRAM
+    server = start(cluster, folder, "--stop-timeout", "2")
+    with hanging_target.hanging(folder):
         server.put("seat", "Ann")
         assert server.stop() == 74
-
-
-@pytest.mark.slow
-def test_a_process_that_keeps_the_folders_locks_stops_no_backup(cluster, folder):
-    server = start(cluster, folder)
-    with (folder / ".quorate-target.lock").open("ab") as top, (folder / "log/.quorate-target.lock").open("ab") as log:
-        for lock in top, log:
-            fcntl.flock(lock, fcntl.LOCK_EX)
-        server.put("seat", "Ann")
-        assert server.stop() == 0
 
 
 @pytest.mark.slow

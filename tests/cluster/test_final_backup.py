@@ -1,6 +1,5 @@
 """Real servers with --backup-to stop in order under writes: the final backup has them all, and the seal is lifted."""
 
-import fcntl
 import itertools
 import shutil
 import signal
@@ -13,8 +12,8 @@ import pytest
 
 from storage.kv.messages.protocol import get as get_key
 from storage.kv.messages.protocol import put
-from storage.levels import FOLDER_WAITS_FOR_NOBODY_LEVEL
 from tests.cluster.harness import equals, get
+from tests.support import hanging_target
 from tests.support.bad_memory import BAD_MEMORY, FRAGILE
 from tests.support.cluster import Cluster
 from tests.support.command import run
@@ -91,20 +90,13 @@ def writes(servers: list[Server]) -> Iterator[list[str]]:
 
 @contextmanager
 def hanging(cluster: Cluster) -> Iterator[None]:
-    """Writes of the ownership lease and of the log block, since the test holds their folders' locks.
-
-    The servers need WAITS_FOR_LOCKS.
-    """
-    target, name = target_of(cluster), ".quorate-target.lock"
-    wait_until("the log has begun", (target / "log").is_dir)
-    with (target / name).open("ab") as top, (target / "log" / name).open("ab") as log:
-        for lock in top, log:
-            fcntl.flock(lock, fcntl.LOCK_EX)
+    """The servers, which have to run `hanging_target.PROGRAM`, cannot write to their target."""
+    wait_until("the log has begun", (target_of(cluster) / "log").is_dir)
+    with hanging_target.hanging(target_of(cluster)):
         yield
 
 
 LONG = pytest.mark.long
-WAITS_FOR_LOCKS = ("--max-level", str(FOLDER_WAITS_FOR_NOBODY_LEVEL - 1))
 
 
 @pytest.mark.parametrize(
@@ -261,7 +253,8 @@ def test_a_backup_of_a_copy_in_doubt_is_stored_but_is_not_final(cluster: Cluster
 @LONG
 def test_a_hanging_target_ends_the_stop_in_time_with_exit_code_74(cluster: Cluster) -> None:
     """The disks still have everything."""
-    servers = form(cluster, 3, "--stop-timeout", "5", *WAITS_FOR_LOCKS)
+    cluster.program = hanging_target.PROGRAM
+    servers = form(cluster, 3, "--stop-timeout", "5")
     with hanging(cluster):
         servers[0].put("kept", "1")
         assert stop_together(*servers) == [74] * 3
@@ -276,7 +269,8 @@ def test_a_hanging_target_ends_the_stop_in_time_with_exit_code_74(cluster: Clust
 @LONG
 def test_the_next_leader_makes_the_final_backup_of_one_that_has_died(cluster: Cluster) -> None:
     """The first one is killed while it waits for the target."""
-    servers = form(cluster, 3, *WAITS_FOR_LOCKS)
+    cluster.program = hanging_target.PROGRAM
+    servers = form(cluster, 3)
     leader, followers = cluster.leader(), cluster.followers()
     with writes(servers) as keys:
         with hanging(cluster):
@@ -364,7 +358,8 @@ def test_erase_on_stop_deletes_a_copy_that_is_safe_elsewhere(cluster: Cluster) -
 
 @LONG
 def test_erase_on_stop_keeps_the_data_without_a_final_backup(cluster: Cluster) -> None:
-    (server,) = form(cluster, 1, LEAVE, "--erase-on-stop", "--stop-timeout", "3", *WAITS_FOR_LOCKS)
+    cluster.program = hanging_target.PROGRAM
+    (server,) = form(cluster, 1, LEAVE, "--erase-on-stop", "--stop-timeout", "3")
     with hanging(cluster):
         with server.client() as client:
             client.propose(put("guest", b"ann@example.org"))

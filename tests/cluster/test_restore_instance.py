@@ -242,18 +242,16 @@ def test_old_rows_that_todays_class_would_misread_are_refused(server, client, re
     assert server.state()["replicated/~shape.shop"] == state["replicated/~shape.shop"]
 
 
-@pytest.mark.parametrize(
-    ("option", "words"), [("--quota=1MiB", "no room for a second copy"), ("--max-level=10", "needs level 11")]
-)
-def test_a_restore_without_room_or_level_is_refused(cluster, tmp_path, option, words):
-    server, backup = cluster.add(option), str(tmp_path / "backup")
+def test_a_restore_without_room_is_refused(cluster, tmp_path):
+    server, backup = cluster.add("--quota=1MiB"), str(tmp_path / "backup")
     server.start()
     server.wait_ready()
     server.put("replicated/desk/acme/large", token_hex(300_000))
     assert server.cli("backup", backup).code == 0
     server.put("replicated/desk/acme/later", "1")
     state, refused = server.state(), server.cli("restore", backup, "--replace", "--instance", "desk/acme")
-    assert (refused.code > 0, words in refused.err, server.state()) == (True, True, state), refused
+    assert (refused.code > 0, server.state()) == (True, state), refused
+    assert "no room for a second copy" in refused.err
 
 
 def test_a_key_for_one_tenant_restores_only_that_one(cluster, target, tmp_path):

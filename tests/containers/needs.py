@@ -54,8 +54,6 @@ def prepare(folder):
         if image == base_image.IMAGE:
             # The pods' pause container is built on it too, and runs tini.
             _debian(root, base_image.SUITE, f"{base_image.PACKAGES},tini", with_python=True)
-        elif image == "debian:bookworm-slim":  # Release 0.11.0 uses Debian's own Python.
-            _debian(root, "bookworm", "ca-certificates,passwd,python3,python3-pip")
         else:
             raise LabError(f"the lab has no stand-in for {image}, the base of the {release} release")
         _add_wheels(root, folder / "share" / release)

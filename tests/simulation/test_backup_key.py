@@ -20,7 +20,6 @@ from storage.backup.file_format import BackupReader
 from storage.backup.inspection import inspect
 from storage.backup.replay import replayed
 from storage.backup.segments import FOLDER, parts_in
-from storage.levels import LOST_BACKUP_KEY_LEVEL
 from tests.simulation.life.story import story
 from transport import keys
 
@@ -175,16 +174,6 @@ async def test_a_new_key_alone_reads_the_span_of_the_one_that_it_replaced(world)
     assert keys_used(world, since=before) == {keys.load(new).fingerprint}
     assert await restored(world, new) == world.written
     assert await restored(world, new, at=then) == written_then
-
-
-@story
-async def test_at_the_previous_level_a_swapped_key_asks_for_the_old_one_and_prunes_nothing(world):
-    await world.found(1, backup_key=new_key(world, "old"), max_level=LOST_BACKUP_KEY_LEVEL - 1)
-    await asyncio.sleep(2)
-    before = data_of(world)
-    await restart(world, world.leader, backup_key=new_key(world, "new"), backup_keep=1, backup_retain=0)
-    assert "--old-backup-key" in await warnings(world)
-    assert data_of(world) == before
 
 
 @story

@@ -108,12 +108,11 @@ def drop_cached(descriptor: int) -> None:
 # --- locks of whole files ---------------------------------------------------------------------------------------------
 
 
-def lock_file(descriptor: int, *, waits: bool = False, shared: bool = False) -> None:
+def lock_file(descriptor: int, *, waits: bool = False) -> None:
     """Lock a file by flock(2).  Raises BlockingIOError if another opening has the lock, or OSError."""
     if fcntl is None:
         raise OSError(errno.ENOSYS, "Windows has no flock")
-    kind = fcntl.LOCK_SH if shared else fcntl.LOCK_EX
-    fcntl.flock(descriptor, kind | (0 if waits else fcntl.LOCK_NB))
+    fcntl.flock(descriptor, fcntl.LOCK_EX | (0 if waits else fcntl.LOCK_NB))
 
 
 def unlock_file(descriptor: int) -> None:

@@ -131,7 +131,6 @@ def _updated(declared: ClassSchema, old: SchemaVersion, registry: Registry) -> S
     """The class's existing entry with today's defaults, and with all that earlier starts have recorded in it."""
     own = declared.entry
     new = replace(own, reads=replace(own.facts, defaults=_defaults_for(declared, old, registry)))
-    new.traits = old.traits  # These are the defaults as 0.11.0 recorded them, by which it finds its own entry.
     new.removed = registry.removed_by(old)
     new.turn = old.turn
     new.codes = [*dict.fromkeys([*old.codes, *own.codes])][-_SOURCE_DIGESTS_MAX:]

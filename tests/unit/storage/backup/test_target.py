@@ -12,11 +12,9 @@ from actors.config import ConfigError, NodeConfig
 from storage.backup import location
 from storage.backup.location import Bucket, parse_location
 from storage.backup.target import THREADS_MAX, LostRaceError, TargetCall, TargetError, open_target
-from storage.levels import LEVEL, SERVED_LEVEL
 from tests.support.command import typed
 from tests.support.memory_target import MemoryTarget
 from tests.support.target_promises import TargetPromises
-from transport.system.disk import lock_file
 
 
 @pytest.fixture
@@ -172,15 +170,14 @@ class Frozen(TargetCall):
             self._pending.pop()()
 
 
-@pytest.mark.parametrize("level", [0, SERVED_LEVEL, LEVEL])
 @pytest.mark.parametrize("exists", [True, False])
-def test_a_frozen_writer_holds_nobody_up_and_loses_when_it_goes_on(place, level, exists):
-    frozen, sound = (open_target(place, lambda: level) for _ in range(2))
+def test_a_frozen_writer_holds_nobody_up_and_loses_when_it_goes_on(place, exists):
+    frozen, sound = (open_target(place) for _ in range(2))
     version = asyncio.run(sound.put("mark", b"0", replaces=None)) if exists else None
     with pytest.raises(LostRaceError):
         frozen._put(Frozen(lambda: asyncio.run(sound.put("mark", b"2", replaces=version))), "mark", b"1", version)
     assert Path(place, "mark").read_bytes() == b"2"
-    assert sorted(os.listdir(place)) == [".quorate-target.lock", "mark"]
+    assert sorted(os.listdir(place)) == ["mark"]
 
 
 def test_a_put_whose_draft_a_rival_has_removed_begins_again(target, place):
@@ -190,26 +187,3 @@ def test_a_put_whose_draft_a_rival_has_removed_begins_again(target, place):
 
     target._put(Frozen(remove_the_draft), "mark", b"1", None)
     assert Path(place, "mark").read_bytes() == b"1"
-
-
-def test_a_put_keeps_the_previous_release_out(target, place):
-    def put_like_the_previous_release():
-        with open(Path(place, ".quorate-target.lock"), "ab") as lock, pytest.raises(BlockingIOError):
-            lock_file(lock.fileno())
-
-    target._put(Frozen(put_like_the_previous_release), "mark", b"1", None)
-
-
-def test_a_frozen_writer_of_the_previous_release_is_waited_for_only_at_its_level(place):
-    draft, levels = Path(place, ".quorate-target.0123456789abcdef.part"), [SERVED_LEVEL]
-    target = open_target(place, lambda: levels[-1])
-    target.patience_s = 0.1
-    draft.touch()
-    with open(Path(place, ".quorate-target.lock"), "ab") as lock:
-        lock_file(lock.fileno())
-        with pytest.raises(TargetError, match="has not answered"):
-            asyncio.run(target.put("early", b"1", replaces=None))
-        levels.append(LEVEL)
-        target.patience_s = 60
-        asyncio.run(target.put("mark", b"1", replaces=None))
-    assert not draft.exists(), "it could still be renamed"

@@ -27,6 +27,7 @@ DIGESTS = {
     9: "df6c11b8159bdec3",
     10: "df6c11b8159bdec3",
     11: "df6c11b8159bdec3",
+    12: "df6c11b8159bdec3",
 }
 
 

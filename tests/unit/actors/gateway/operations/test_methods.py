@@ -3,7 +3,6 @@
 from math import inf, nan
 from pathlib import Path
 
-from msgspec import defstruct
 from msgspec.structs import replace
 from prometheus_client.parser import text_string_to_metric_families
 
@@ -13,7 +12,7 @@ from actors.http.metrics import exposition
 from tests.unit.actors.gateway.fakes import Server
 from tests.unit.actors.runtime.virtual_time import story
 from transport.instance_stats import INSTANCES_MAX
-from transport.method_stats import CONTESTED_MAX, METHODS_MAX, REPORT, MethodReport, MethodStats, MethodTable
+from transport.method_stats import CONTESTED_MAX, METHODS_MAX, REPORT, MethodReport, MethodTable
 from transport.protocol import encode_payload
 from transport.util.decoding import decoder
 
@@ -69,7 +68,7 @@ def test_an_instance_that_becomes_busy_late_is_found_in_bounded_memory():
     assert 300 < busiest["calls"] <= 410
 
 
-def test_a_long_name_or_a_call_without_an_instance_leaves_the_report_valid_also_for_the_previous_release():
+def test_a_long_name_or_a_call_without_an_instance_leaves_the_report_valid():
     counts, unsent = MethodTable(), MethodTable()
     for scope in ("", "replicated/desk/", f"replicated/desk/{'x' * 1_000}/"):
         counts.count(("desk", "book"), -1, 0, 0, 0, scope=scope)
@@ -77,10 +76,6 @@ def test_a_long_name_or_a_call_without_an_instance_leaves_the_report_valid_also_
     payload = encode_payload(unsent.take_report())
     (row,) = instances_report(decoder(MethodReport)(payload).instances, [])["instances"]
     assert (row["instance"][:3], row["calls"], row["total_s"]) == ("xxx", 1, 0)
-
-    old_row = defstruct("OldRow", MethodStats.__struct_fields__[:9], array_like=True)
-    old_report = defstruct("OldReport", [("methods", list[old_row])], forbid_unknown_fields=True)
-    assert sum(decoder(old_report)(payload).methods[0].buckets) == 3
 
 
 def test_a_table_that_becomes_hot_late_is_still_named():

@@ -1,4 +1,4 @@
-"""Processes of 0.11.0 and of this release serve one class side by side, through a rollout and its rollback."""
+"""This release serves a class beside the previous one, and understands what 0.11.0 has recorded of a class."""
 
 import subprocess
 import sys
@@ -8,7 +8,7 @@ import pytest
 
 from quorate.testing import Servers
 from tests.support.command import ROOT, environment
-from tests.support.releases import export
+from tests.support.releases import PREVIOUS, export
 from tests.unit.quorate.replicated.releases import IMPORTS, KINDS
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -79,7 +79,8 @@ def start(tmp_path):
         yield started
 
 
-def test_a_rollout_and_its_rollback(old, start):
+def test_a_rollout_and_its_rollback(tmp_path_factory, start):
+    old = export(tmp_path_factory.mktemp("release"), PREVIOUS, "actors", "quorate", "storage", "transport")
     second = FIRST + "; role: str = 'user'"
     before = start(old)
     assert before("site.users.set(1, User('Ann', '555'))") == "None"
@@ -96,7 +97,7 @@ def test_a_rollout_and_its_rollback(old, start):
     assert new("(site.users[1].role, site.users[3].role)") == "('user', 'admin')"
     assert start(ROOT, second.replace("'user'", "'admin'"), region="us")("1").startswith("refused users.role:")
 
-    # Both are rolled back, and 0.11.0 still refuses a harmful release.
+    # Both are rolled back, and the previous release still refuses a harmful release.
     new.stop()
     back = start(old)
     assert back("site.users.set(4, User('Di')) or site.users[1].phone") == "555"

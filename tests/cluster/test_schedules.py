@@ -1,15 +1,20 @@
-"""Schedules on real servers: limited keys, forks, wrong clocks, a full store, and imports."""
+"""Schedules on real servers: limited keys, forks, wrong clocks, a full store, imports, and names."""
 
+import json
 import subprocess
 import sys
 import time
+from contextlib import ExitStack
 
 import pytest
 
 from quorate import StoreFull, SyncClient, delete_instance, list_instances, schedule
 from tests.cluster.harness import generate
+from tests.support import ticking as program
 from tests.support.command import ROOT, environment
 from tests.support.consumer import Tally
+from tests.support.process import Process
+from tests.support.releases import PREVIOUS, export
 from tests.support.waiting import DEADLINE_S, wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
@@ -116,3 +121,48 @@ def test_an_import_brings_a_due_time_only_with_jobs_and_never_sets_it_back(clust
         delete_instance(Tally.on(client))
         assert imported() == []
         assert imported("--jobs") == [record.value]
+
+
+def test_a_schedule_gets_a_name_beside_the_previous_release_and_through_a_rollback(cluster, tmp_path):
+    address = cluster.form(1).leader().address
+    old = export(tmp_path / "old", PREVIOUS, "actors", "quorate", "storage", "transport")
+    replicas = {
+        name: Process(
+            tmp_path, name, sys.executable, "-P", program.__file__, name, address, env=environment({"PYTHONPATH": code})
+        )
+        for name, code in (("unnamed", str(old)), ("naming", str(ROOT)), ("named", str(ROOT)))
+    }
+
+    def listed(folder):
+        return client.kv.list(f"replicated/ticks/default/{folder}/").items
+
+    def run(*names):
+        with ExitStack() as stack:
+            for name in names:
+                stack.enter_context(replicas[name])
+            wanted = len(listed("seconds")) + 2 * len(names)
+            wait_until("more items are there", lambda: len(listed("seconds")) >= wanted)
+
+    with connected(cluster) as client:
+        run("unnamed")
+        # The yearly schedule has missed a run before it gets its name.
+        (yearly,) = listed("~schedule/years")
+        client.kv.put(yearly.key, b"%d" % (int(yearly.value) - 2 * YEAR_S))
+        (record,) = (one for one in listed("~schedule/seconds") if not one.key.endswith(".last"))
+        for names in ["naming"], ["naming", "unnamed"], ["unnamed"], ["naming"], ["naming", "named"], ["named"]:
+            run(*names)
+        times = []
+        for row in listed("seconds"):
+            _, _, due_s = json.loads(row.value).partition(" ")
+            times.append(int(due_s or client.kv.get(record.key, revision=row.revision).value))
+        assert times == sorted({*times})
+        assert [json.loads(row.value).split()[0] for row in listed("years")] == ["naming"]
+
+
+def test_a_function_that_makes_a_blocking_call_is_reported_and_stops_nothing(cluster, caplog):
+    cluster.form(1)
+    with connected(cluster) as client:
+        tally = Tally.on(client)
+        with schedule(tally.jobs, lambda _: tally.counted(), name="counts", cron="* * * * * *"):
+            wait_until("it is reported", lambda: "has appended nothing" in caplog.text)
+            assert tally.counted() == 0

@@ -4,6 +4,7 @@
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+from datetime import datetime
 from typing import assert_type
 
 from quorate import (
@@ -17,6 +18,7 @@ from quorate import (
     query,
     run_command,
     run_query,
+    schedule,
     transaction,
 )
 
@@ -77,6 +79,20 @@ def handlers(client: SyncClient) -> None:
     consume(site.outbox, send, concurrency=4, stop_s=None)
     consume(site.outbox, send, concurrency="4")  # type: ignore[call-overload]
     consume(site.outbox, site.wrong)  # type: ignore[arg-type]
+
+
+def schedules(site: Site) -> None:
+    """A function gets the due time, returns the queue's item, and needs a name."""
+
+    def user_of(due: datetime) -> User:
+        return User(due.isoformat(), "pro")
+
+    schedule(site.outbox, User("ann", "pro"), cron="@daily")
+    schedule(site.outbox, user_of, cron="@daily", name="users", former_item=User("ann", "pro"))
+    schedule(site.outbox, lambda due: User(due.isoformat(), "pro"), cron="@daily", name="users")
+    schedule(site.outbox, user_of, cron="@daily")  # type: ignore[misc]
+    schedule(site.outbox, datetime.isoformat, cron="@daily", name="users")  # type: ignore[misc]
+    schedule(site.outbox, user_of, cron="@daily", name="users", former_item="ann")  # type: ignore[misc]
 
 
 async def functions(site: Site) -> None:

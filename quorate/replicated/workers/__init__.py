@@ -39,6 +39,7 @@ The files are:
 - schedule_loops.py: waits for a schedule's due times, and commits
 - schedule_clock.py: the time by which they are due
 - timetable.py: a schedule's record in the store, and when it appends
+- schedule_items.py: its item, which is fixed or comes from a function
 - item_identity.py: names a schedule's item alike in each release
 - cron.py: the due times of a cron expression
 - singletons.py: `singleton`

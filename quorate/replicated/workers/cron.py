@@ -57,13 +57,13 @@ class Cron:
         # Without a field for them, `times.seconds` is {0}.
         self._five_fields = " ".join(plain[-5:])
         self._seconds = sorted(times.seconds)
-        self._zone = _zone_of(tz)
+        self.zone = _zone_of(tz)
         self.text = " ".join([*fields, tz])
 
     def next_after(self, time_s: int) -> int:
         """The first due time after this one."""
         # Begin a minute earlier, because the present minute may have due seconds left.
-        minutes = CronSim(self._five_fields, datetime.fromtimestamp(time_s - 60, self._zone))
+        minutes = CronSim(self._five_fields, datetime.fromtimestamp(time_s - 60, self.zone))
         times = (int(minute.timestamp()) + second for minute in minutes for second in self._seconds)
         # Skip the times that have passed. Those may be a whole hour's, because when summer time ends and an hour comes
         # twice, cronsim begins in the first one.

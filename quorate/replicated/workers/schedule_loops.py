@@ -67,18 +67,20 @@ class Siblings:
     def join(timetable: Timetable, stopping: asyncio.Event) -> Siblings:
         """Add a schedule to those of its item."""
         with _joining:
-            siblings = _siblings.setdefault(timetable.last_run_key, Siblings())
+            siblings = _siblings.setdefault(timetable.last_run_keys[-1], Siblings())
         siblings._started[timetable] = stopping
         return siblings
 
     def plan(self, timetable: Timetable, fetched: Fetched, now_s: int) -> Commit | None:
         """Call `timetable.plan` with the other cron expressions that this process is running for the same item."""
-        crons = (sibling.cron for sibling, stopping in self._started.copy().items() if not stopping.is_set())
+        running = (other for other, stopping in self._started.copy().items() if not stopping.is_set())
+        # A name stands for one schedule, so another one with that name is a different release of it.
+        crons = (other.cron for other in running if not other.name or other.name != timetable.name)
         return timetable.plan(fetched, now_s, [cron for cron in crons if cron.text != timetable.cron.text])
 
 
 _siblings: Final[WeakValueDictionary[str, Siblings]] = WeakValueDictionary()
-"""The siblings by `Timetable.last_run_key`, which depends on the queue and the item, but not on the due times."""
+"""The siblings by the key of the last run that they share. Schedules with names share that of their former item."""
 _joining: Final = Lock()
 
 
@@ -127,11 +129,8 @@ class ClusterSchedule:
                 kind = Unreachable if is_transient(error) else type(error)
                 if kind is not last_error and self._client.is_open and not awaits_founders(self._client, error):
                     last_error = kind
-                    _log.warning(
-                        "a request from a schedule of %s failed, and the schedule keeps trying: %s",
-                        self._queue.prefix,
-                        error,
-                    )
+                    label = self._timetable.label
+                    _log.warning("a request from %s failed, and the schedule keeps trying: %s", label, error)
                 await asyncio.sleep(_RETRY_S)
 
     async def _wait(self) -> None:
@@ -154,11 +153,11 @@ class ClusterSchedule:
         This is for a record that has vanished. Another process may have appended the item a moment ago, and that job
         may have deleted the instance, with the record. Without the record's last value, we would append the item again.
         """
-        watch = Watch(self._timetable.record_key, is_prefix=False, after=self._revision)
-        answer = await self._client.read(ForStore(encode(watch)))
-        with suppress(Compacted):  # The history no longer goes back so far.
-            for change in result_of(answer, Changes).changes:
-                self._timetable.recall(change.value)
+        for key in self._timetable.record_keys:
+            answer = await self._client.read(ForStore(encode(Watch(key, is_prefix=False, after=self._revision))))
+            with suppress(Compacted):  # The history no longer goes back so far.
+                for change in result_of(answer, Changes).changes:
+                    self._timetable.recall(change.value)
 
     async def _catch_up(self) -> None:
         """Commit until the schedule's records are up to date, whether this process or another one wins."""
@@ -167,14 +166,14 @@ class ClusterSchedule:
         try:
             while True:
                 fetched = decoded(await client.read(ForStore(encode(timetable.fetch))), Fetched)
-                record, _ = fetched.rows[0]
-                if self._revision and record is None:
+                if self._revision and timetable.lacks_record(fetched):
                     await self._recall()
                 # Read the time after the fetch, or a newer record would look as if the clock had been set back.
                 now_s = int(await self._clock.read())
                 commit = self._siblings.plan(timetable, fetched, now_s)
                 if commit is None:
                     self._revision = fetched.revision
+                    _log_failure(timetable)
                     return
                 result = await client.propose(ForStore(encode(commit)))
                 answer = decoded(result, Changed | CommitConflict)
@@ -227,6 +226,8 @@ class MemorySchedule:
             if commit:
                 result_of(store.apply(encode(commit)), Changed)
                 _log_skipped(timetable)
+            else:
+                _log_failure(timetable)
         return timetable.idle.stop * 1000
 
 
@@ -236,4 +237,16 @@ def _log_skipped(timetable: Timetable) -> None:
     Call this only after that commit has succeeded, so that only one process reports each skipped time.
     """
     if timetable.skipped:
-        _log.warning("a schedule of %s skips %s", timetable.queue, timetable.skipped)
+        _log.warning("%s skips %s", timetable.label, timetable.skipped)
+
+
+def _log_failure(timetable: Timetable) -> None:
+    if failure := timetable.failure:
+        _log.error(
+            "%s has appended nothing for %s, because its function has not returned an item for the queue. It tries "
+            "again in %d s. Correct the function before the next due time, which replaces this one",
+            timetable.label,
+            failure.due.isoformat(" "),
+            len(timetable.idle),
+            exc_info=failure.error,
+        )

@@ -23,23 +23,27 @@ such as one for weekdays and one for weekends.
 
 A release that brings a new schedule, or a rollback that brings an old one back, appends nothing for the times before
 its start. But if the last run's planned next run has not happened, there was an outage, and that run is made up.
+
+If a schedule has a name, that takes the item's place in all of this. With a *former item*, the schedule also keeps
+copies of both keys where a release without the name expects them. It goes by the later copy, and each commit checks and
+writes all four keys. So it can run beside both the release before it and the release that drops the former item.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from hashlib import sha256
 from math import inf
-from typing import Annotated, Final, TypeAlias
+from typing import Annotated, Final, NamedTuple, TypeAlias
 
 import msgspec
 
 from quorate.key_value import check_key
 from quorate.replicated.encoding.values import ValueCodec
 from quorate.replicated.workers.cron import Cron
-from quorate.replicated.workers.item_identity import ITEM_BYTES_MAX, identity_of
+from quorate.replicated.workers.schedule_items import item_identity, item_maker
 from storage.kv.messages.commit_protocol import Commit, Fetch, Fetched, KeyedCommit, Write
 from storage.kv.messages.job_keys import locator_key
 from storage.kv.messages.layout import SCHEDULES
@@ -50,6 +54,9 @@ SET_BACK_S: Final = 60
 
 Waiting for it could take years.
 """
+
+_RETRY_MAX_S: Final = 600
+"""The pause after a failure of a schedule's function doubles up to this."""
 
 _Time: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=1 << 36)]
 """Seconds since 1970, well within what a `datetime` can hold."""
@@ -114,38 +121,52 @@ class LastRun(msgspec.Struct, frozen=True):
 _decode_last_run: Final = msgspec.json.Decoder(LastRun).decode
 
 
+class ItemFailure(NamedTuple):
+    """A schedule's function has raised an exception for a due time, or has returned what the queue cannot store."""
+
+    due: datetime
+    error: Exception
+
+
 class Timetable:
     """One process's view of a schedule.
 
     queue: the prefix of the ready items.
     max_late_s: a due time that is further back is skipped. A deploy may change it and keep the record.
     tag: the digest of the *job key*, which a program gives as `schedule(key=...)`, or "". A deploy may change it too.
+    name: the schedule's name, or "".
     """
 
     def __init__(
-        self, queue: str, codec: ValueCodec, item: object, cron: Cron, max_late_s: float = inf, tag: str = ""
+        self,
+        queue: str,
+        codec: ValueCodec,
+        item: object,
+        cron: Cron,
+        max_late_s: float = inf,
+        tag: str = "",
+        *,
+        name: str = "",
+        former_item: object = msgspec.UNSET,
     ) -> None:
-        self.queue, self.cron, self._item = queue, cron, codec.encode(item)
+        self.queue, self.cron, self.name = queue, cron, name
+        self.label = f"the schedule {name!r:.80} of {queue}" if name else f"a schedule of {queue}"
+        self._item_at = item_maker(codec, item, has_name=bool(name))
         self._max_late_s = max_late_s
         self._locator = tag and locator_key(queue, tag)
         """Where the store notes which job with this job key is waiting, or "" without a job key."""
-        if len(self._item) > ITEM_BYTES_MAX:
-            raise ValueError(
-                f"a schedule's item may have at most {ITEM_BYTES_MAX >> 10} KiB. Keep the data in a table, and "
-                "schedule only its key"
-            )
-        if codec.encode(item) != self._item:
-            raise ValueError(
-                "this item is encoded as different JSON each time, so every process would treat it as a separate "
-                "schedule and append it. Schedule the item's id instead"
-            )
+        # No JSON begins with "name", so a name never stands for an item.
+        identities = [b"name " + name.encode(errors="surrogatepass") if name else item_identity(codec, item)]
+        if former_item is not msgspec.UNSET:  # None could be an item.
+            identities.append(_former_identity(codec, former_item))
         instance, field, _ = queue.rsplit("/", 2)  # `queue` is "replicated/NAME/INSTANCE/QUEUE/".
-        identity, folder = identity_of(codec, self._item), f"{instance}/{SCHEDULES}{field}/"
+        folder = f"{instance}/{SCHEDULES}{field}/"
         # These digests are stored formats, because releases that differed in them would each append during a deploy.
-        self.record_key = folder + sha256(cron.text.encode() + b"\n" + identity).hexdigest()[:32]
-        self.last_run_key = f"{folder}{sha256(identity).hexdigest()[:32]}.last"
-        check_key(self.last_run_key)
-        self.fetch = Fetch([self.record_key, self.last_run_key], [], [])
+        self.record_keys = [folder + sha256(cron.text.encode() + b"\n" + one).hexdigest()[:32] for one in identities]
+        self.last_run_keys = [f"{folder}{sha256(one).hexdigest()[:32]}.last" for one in identities]
+        """Like `record_keys`, this has the schedule's own key, and then that of its former item if it has one."""
+        check_key(self.last_run_keys[0])
+        self.fetch = Fetch([*self.record_keys, *self.last_run_keys], [], [])
         self.idle = range(0)
         """The seconds from the latest `plan` to the next due time, or no seconds if that `plan` needed a commit."""
         self._seen_s: int | None = None
@@ -156,6 +177,13 @@ class Timetable:
         """After a rollback, the time that the record had at the start. It is ignored until a commit has replaced it."""
         self.skipped = ""
         """Which due time the latest planned commit skips, and why; "" if it skips none."""
+        self.failure: ItemFailure | None = None
+        """Why the latest `plan` has left a due time open, if it has."""
+        self._retry_s = 0
+
+    def lacks_record(self, fetched: Fetched) -> bool:
+        """Whether the answer to `fetch` has no record."""
+        return all(value is None for value, _ in fetched.rows[: len(self.record_keys)])
 
     def recall(self, record: bytes | None) -> None:
         """Take note of a record that was written since the last `plan`, and has been deleted with its instance.
@@ -175,16 +203,24 @@ class Timetable:
         - It is in the period of the item's last run. The commit writes only the record.
         - There is none, but the record is missing or outdated. The commit writes only the record.
 
+        If the schedule's function fails, there is no commit, so that the time stays due for every process.
+
         fetched: The answer to `fetch`.
         now_s: The cluster's time, read after the fetch. An older time would look like a clock that was set back.
         siblings: The other schedules of the item in this process.
         """
-        (record, _), (stored_run, _) = fetched.rows
+        keys = *self.record_keys, *self.last_run_keys
+        read = {key: value for key, (value, _) in zip(keys, fetched.rows, strict=True)}
+        record = _latest_record([read[key] for key in self.record_keys], now_s)
+        stored_run = _latest_run([read[key] for key in self.last_run_keys], now_s)
+        latest = dict.fromkeys(self.record_keys, record) | dict.fromkeys(self.last_run_keys, stored_run)
+        # A copy that is behind catches up with the next commit.
+        writes: dict[str, Write] = {key: value for key, value in latest.items() if value != read[key]}
         last_run = self._relevant_run(stored_run, now_s, siblings)
         recorded_s = _time_in(record, now_s)
         is_first_plan = self._seen_s is None
         seen_s = self._seen_s = min(self._seen_s or now_s, now_s)
-        self.idle, self.skipped = range(0), ""
+        self.idle, self.skipped, self.failure = range(0), "", None
         if is_first_plan and self._is_rolled_back(recorded_s, last_run, now_s):
             self._outdated_s = recorded_s
         is_outdated = recorded_s is not None and recorded_s == self._outdated_s and recorded_s != seen_s
@@ -198,25 +234,40 @@ class Timetable:
             handled_s = recorded_s
         due_s = self.cron.last_between(handled_s, now_s)
         if due_s is None and record is not None and not is_outdated:
-            self._seen_s, self._outdated_s = now_s, None
+            if writes:
+                return self._commit(fetched.revision, read, writes, None)
+            self._seen_s, self._outdated_s, self._retry_s = now_s, None, 0
             self.idle = range(now_s, self.cron.next_after(max(handled_s, now_s)))
             return None
 
         # A skipped time is recorded too, so that no other process makes it up later.
-        writes: dict[str, Write] = {self.record_key: b"%d" % (due_s or handled_s)}
+        writes |= dict.fromkeys(self.record_keys, b"%d" % (due_s or handled_s))
         if due_s:
             not_before_s = last_run.next_due(self.cron) if last_run else 0
             is_new_period = due_s >= not_before_s
             if is_new_period:  # This time becomes the period's run, even if it is skipped for being late.
                 sibling_texts = frozenset(sibling.text for sibling in siblings)
                 run = LastRun(due_s, next_s=self.cron.next_after(due_s), cron=self.cron.text, siblings=sibling_texts)
-                writes[self.last_run_key] = _sorted_json(run)
+                writes |= dict.fromkeys(self.last_run_keys, _sorted_json(run))
             self.skipped = self._why_skipped(due_s, not_before_s, now_s)
-        read = {self.record_key: record, self.last_run_key: stored_run}
-        return self._commit(fetched.revision, read, writes, appends_item=bool(due_s) and not self.skipped)
+        if not due_s or self.skipped:
+            return self._commit(fetched.revision, read, writes, None)
+        item = self._make_item(due_s, now_s)
+        return None if item is None else self._commit(fetched.revision, read, writes, item)
+
+    def _make_item(self, due_s: int, now_s: int) -> bytes | None:
+        """The JSON to append. If the function fails, this sets `failure` and `idle`, and returns None."""
+        due = datetime.fromtimestamp(due_s, self.cron.zone)
+        try:
+            return self._item_at(due)
+        except Exception as error:
+            self._retry_s = min(2 * self._retry_s or 1, _RETRY_MAX_S)
+            self.idle = range(now_s, min(now_s + self._retry_s, self.cron.next_after(now_s)))
+            self.failure = ItemFailure(due, error)
+            return None
 
     def _commit(
-        self, revision: int, read: dict[str, bytes | None], writes: dict[str, Write], *, appends_item: bool
+        self, revision: int, read: dict[str, bytes | None], writes: dict[str, Write], item: bytes | None
     ) -> Commit:
         """A commit that is valid only if the keys in `read` are still as they were at `revision`."""
         kind = KeyedCommit if self._locator else Commit
@@ -225,9 +276,9 @@ class Timetable:
             present=[key for key, value in read.items() if value is not None],
             absent=[key for key, value in read.items() if value is None],
             writes=writes,
-            appends=[(self.queue, self._item)] if appends_item else [],
+            appends=[] if item is None else [(self.queue, item)],
         )
-        if isinstance(commit, KeyedCommit) and appends_item:
+        if isinstance(commit, KeyedCommit) and item is not None:
             # Have the store replace the waiting job that has the same job key. The 0 is a position in `appends`.
             commit.jobs[self._locator] = 0
         return commit
@@ -259,13 +310,40 @@ class Timetable:
         """For the log, why the item is not appended at this due time, or "" if it is."""
         run = f"the run of {datetime.fromtimestamp(due_s, UTC):%Y-%m-%d %H:%M:%S} UTC"
         if due_s < not_before_s:
+            what = "an item under this name" if self.name else "the same item"
+            remedy = "give each schedule its own name" if self.name else "start both schedules in one process"
             return (
-                f"{run}, because another process or release has appended the same item in this period. If the item "
-                "should run at both times, start both schedules in one process"
+                f"{run}, because another process or release has appended {what} in this period. If the item "
+                f"should run at both times, {remedy}"
             )
         if now_s - due_s > self._max_late_s:
             return f"{run}, because it is {now_s - due_s:,} s late and max_late_s is {self._max_late_s:,}"
         return ""
+
+
+def _former_identity(codec: ValueCodec, item: object) -> bytes:
+    try:
+        return item_identity(codec, item)
+    except TypeError as error:
+        raise TypeError(
+            "former_item must be the fixed item that the schedule had before it got its name, and the queue's type "
+            f"must still allow that item, because the old release appends it during the deploy. But {error}"
+        ) from None
+
+
+def _latest_record(copies: Sequence[bytes | None], now_s: int) -> bytes | None:
+    """The copy of a record with the latest time. One that is damaged or wrongly dated only beats a missing one."""
+    return max(copies, key=lambda record: (_time_in(record, now_s) or 0, record is not None))
+
+
+def _latest_run(copies: Sequence[bytes | None], now_s: int) -> bytes | None:
+    """The copy of a last run with the latest due time, by the same rule."""
+
+    def order(stored: bytes | None) -> tuple[int, bool]:
+        run = _last_run_in(stored)
+        return run.due_s if run and run.due_s <= now_s + SET_BACK_S else 0, stored is not None
+
+    return max(copies, key=order)
 
 
 def _time_in(record: bytes | None, now_s: int) -> int | None:

@@ -287,6 +287,9 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
             "unit/quorate/replicated/workers/test_consumers.py::test_the_manuals_timer_frees_unpaid_seats"
         ],
         "Run a job every day": [SCHEDULES],
+        "Put the due time into the item": [
+            "unit/quorate/replicated/workers/test_named_schedules.py::test_the_manuals_invoices_go_by_their_zone"
+        ],
     },
     "docs/reference/config.md": {"Configuration": [COMMANDS + "test_the_example_of_a_configuration_file"]},
     "docs/reference/http.md": {"`POST /v1/txn`": [COMMANDS + "test_the_example_of_a_transaction"]},

@@ -23,9 +23,7 @@ from quorate.testing import MemoryClient
 from storage.kv.messages.commit_protocol import Fetched
 from storage.kv.messages.protocol import encode
 from tests.support.pages import blocks
-
-DAY = 86_400
-NOON = int(datetime.fromisoformat("2030-01-01T12:00Z").timestamp())
+from tests.unit.quorate.replicated.workers.times import AT_3, AT_4, DAY, HOUR, NOON, set_clock
 
 
 class Reports(Replicated, name="reports"):
@@ -34,11 +32,6 @@ class Reports(Replicated, name="reports"):
     @query
     def count(self) -> int:
         return len(self.due)
-
-
-def set_clock(client, time_s):
-    with memory_of(client).access() as store:
-        store.advance_wall(time_s * 1000)
 
 
 @pytest.fixture
@@ -97,7 +90,7 @@ def test_one_item_makes_up_for_an_outage_unless_the_schedule_has_changed(client,
         assert reports.count() == 0
     with nightly(reports), nightly(reports):
         assert reports.count() == 1
-    assert int(client.kv.get(timetable().record_key).value) == NOON + 899.5 * DAY
+    assert int(client.kv.get(timetable().record_keys[0]).value) == NOON + 899.5 * DAY
 
 
 @pytest.mark.parametrize(("late_s", "made_up"), [(0, 1), (3600, 1), (3601, 0)])
@@ -233,9 +226,9 @@ def test_a_new_default_and_the_order_of_a_set_keep_the_schedule(make):
     old, new = make([("shops", set[int])]), make([("shops", set[int]), ("days", int, 7)])
     one, other = set(range(0, 9, 8)), set(range(8, -1, -8))
     assert [*one] != [*other]
-    key = timetable(old, old(shops=one)).record_key
-    assert timetable(new, new(shops=other)).record_key == key
-    assert timetable(new, new(shops=one, days=8)).record_key != key
+    key = timetable(old, old(shops=one)).record_keys[0]
+    assert timetable(new, new(shops=other)).record_keys[0] == key
+    assert timetable(new, new(shops=one, days=8)).record_keys[0] != key
 
 
 def test_the_key_is_a_stored_format():
@@ -244,7 +237,8 @@ def test_the_key_is_a_stored_format():
     )
     digest = sha256(b'0 0 * * * UTC\n{"a":{"x":2.0,"y":1.0},"z":[2,1]}').hexdigest()[:32]
     assert (
-        timetable(job, job([2, 1], {"y": 1, "x": 2})).record_key == f"replicated/reports/default/~schedule/due/{digest}"
+        timetable(job, job([2, 1], {"y": 1, "x": 2})).record_keys[0]
+        == f"replicated/reports/default/~schedule/due/{digest}"
     )
 
 
@@ -271,9 +265,6 @@ def test_bad_arguments_are_refused_at_once(reports, wrong, text):
         nightly(reports, **wrong)
 
 
-HOUR = 3_600
-
-
 def due_times(client, reports, *phases):
     """The hours after NOON at which items are appended. A phase has its last hour, and the crons of its processes."""
     store, appended, hour = memory_of(client).store, [], 0
@@ -288,7 +279,6 @@ def due_times(client, reports, *phases):
     return appended
 
 
-AT_3, AT_4 = "0 3 * * *", "0 4 * * *"
 ON_WEDNESDAYS = "0 10 * * WED"
 """NOON is on a Tuesday."""
 

@@ -85,17 +85,17 @@ def test_a_rollout_and_its_rollback(tmp_path_factory, start):
     before = start(old)
     assert before("site.users.set(1, User('Ann', '555'))") == "None"
 
-    # Quorate is upgraded first. The environment may differ, as it could before.
+    # Quorate is upgraded first. The environment may differ, because the class is unchanged.
     upgraded = start(ROOT, region="us")
     assert upgraded("site.users.set(2, User('Bo')) or site.region") == "us"
     assert before("len(site.users)") == start(old)("len(site.users)") == "2"
 
     # Then the class gains a field, and the old process keeps its values.
-    new = start(ROOT, second, region="us")
+    new = start(ROOT, second)
     assert new("site.users.set(3, User('Cy', role='admin'))") == "None"
     assert before("site.users.set(3, User('Cyd'))") == "None"
     assert new("(site.users[1].role, site.users[3].role)") == "('user', 'admin')"
-    assert start(ROOT, second.replace("'user'", "'admin'"), region="us")("1").startswith("refused users.role:")
+    assert start(ROOT, second.replace("'user'", "'admin'"))("1").startswith("refused users.role:")
 
     # Both are rolled back, and the previous release still refuses a harmful release.
     new.stop()

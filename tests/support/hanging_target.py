@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-import cli
+from cli import main
 from storage.backup.folder_target import FolderTarget
 
 PROGRAM = (sys.executable, "-P", __file__)
@@ -35,7 +35,7 @@ def _serve() -> None:
             return try_put(self, *arguments)
 
     FolderTarget._try_put = try_put_when_allowed  # type: ignore[method-assign, assignment]
-    cli.main()
+    main()
 
 
 if __name__ == "__main__":

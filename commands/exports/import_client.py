@@ -17,8 +17,8 @@ from quorate.replicated.calls.links import decoded
 from storage.kv.messages.commit_protocol import (
     RANGES_MAX,
     CommitConflict,
+    Fetch,
     Fetched,
-    IndexFetch,
     Range,
     Rows,
     TimedCommit,
@@ -86,7 +86,7 @@ class ImportClient:
         values: list[bytes | None] = []
         # An answer has a limited size, so it may cover only the first keys.
         while len(values) < len(keys):
-            values += [value for value, _ in self._fetch(IndexFetch(keys[len(values) :], [], [])).rows]
+            values += [value for value, _ in self._fetch(Fetch(keys[len(values) :], [], [])).rows]
         return values
 
     def pages(self, ranges: list[Range], limit: int) -> list[Rows]:
@@ -97,7 +97,7 @@ class ImportClient:
         pages: list[Rows] = []
         while left := ranges[len(pages) : len(pages) + RANGES_MAX]:
             # `False` asks for ascending order. The answer may have pages for only the first ranges.
-            fetched = self._fetch(IndexFetch([], [(*span, False, limit) for span in left], [])).pages
+            fetched = self._fetch(Fetch([], [(*span, False, limit) for span in left], [])).pages
             _, last_has_more = fetched[-1]
             # The size of the answer may have cut the last page short, so we ask for that one again.
             pages += fetched[:-1] if len(fetched) > 1 and last_has_more else fetched
@@ -122,7 +122,7 @@ class ImportClient:
 
     # The answer is Compacted while a large delete is under way in these keys.
     @retry(retry=retry_if_exception_type(Compacted), wait=wait_fixed(POLL_S))
-    def _fetch(self, query: IndexFetch) -> Fetched:
+    def _fetch(self, query: Fetch) -> Fetched:
         answer: Fetched = decoded(self._read(query), Fetched)
         return answer
 

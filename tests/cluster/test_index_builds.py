@@ -8,7 +8,7 @@ from itertools import count
 import pytest
 
 from quorate.client import Client
-from storage.kv.messages.commit_protocol import CommitConflict, Fetched, IndexFetch, TimedCommit, Unindexed
+from storage.kv.messages.commit_protocol import CommitConflict, Fetch, Fetched, TimedCommit, Unindexed
 from storage.kv.messages.index_entries import IndexDefinition, IndexPart, row_key
 from storage.kv.messages.protocol import Changed, decode_result, encode, put_many
 from tests.support.cluster import Cluster
@@ -35,7 +35,7 @@ async def test_servers_agree_on_an_index_that_was_built_under_writes_and_kills(c
             chunks = (range(start, start + 100) for start in range(first, first + 5_000, 100))
             puts = (put_many({f"{TABLE}{n:06}": b'{"n":%d}' % n for n in chunk}) for chunk in chunks)
             await asyncio.gather(*map(client.propose, puts))
-        lookup = encode(IndexFetch([], [(*find(-1), False, ROWS)], []))
+        lookup = encode(Fetch([], [(*find(-1), False, ROWS)], []))
         await client.propose(put_many({index.key(TABLE): index.value for index in (NUMBER, *OTHERS)}))
         assert isinstance(decode_result(await client.read(lookup)), Unindexed)
         leader = cluster.leader()

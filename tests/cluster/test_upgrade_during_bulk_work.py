@@ -3,7 +3,7 @@
 import pytest
 
 from quorate import SyncClient
-from storage.kv.messages.commit_protocol import CountFetch, Unindexed
+from storage.kv.messages.commit_protocol import Fetch, Unindexed
 from storage.kv.messages.etcd_protocol import DeleteRangeRequest
 from storage.kv.messages.index_entries import IndexDefinition, IndexPart
 from storage.kv.messages.protocol import decode_result, encode
@@ -28,7 +28,7 @@ def fill(client, table, rows):
 def entries(client):
     """The size of the new index; None while it is being built."""
     key = INDEX.key(KEPT)
-    answer = decode_result(client.read(encode(CountFetch([], [], [(f"{key}/", f"{key}0")]))))
+    answer = decode_result(client.read(encode(Fetch([], [], [(f"{key}/", f"{key}0")]))))
     return None if isinstance(answer, Unindexed) else answer.counts[0]
 
 

@@ -17,15 +17,11 @@ from contextlib import suppress
 from time import monotonic
 from typing import Final
 
+from msgspec.structs import replace
+
 from quorate.errors import Compacted
 from quorate.replicated.calls.links import BatchLink, IndexUnready, decoded
-from storage.kv.messages.commit_protocol import (
-    CloseView,
-    Fetch,
-    Fetched,
-    IndexFetch,
-    ViewFetch,
-)
+from storage.kv.messages.commit_protocol import CloseView, Fetch, Fetched
 from storage.kv.messages.protocol import encode
 from transport.client.errors import ClientError
 from transport.client.own_server import PROBE_S
@@ -120,12 +116,5 @@ class ReadSnapshot:
             self._view_id = 1 + secrets.randbits(52)  # 0 would mean no view.
 
     def _encoded(self, query: Fetch) -> bytes:
-        """The request for a fetch, with the view's id if there is one.
-
-        A plain `Fetch` has no field for the id, so it becomes a `ViewFetch`. `IndexFetch` and its subclasses have that
-        field, and must keep their class, because it tells the server what kinds of pages and counts to expect.
-        """
-        if self._view_id:
-            kind = type(query) if isinstance(query, IndexFetch) else ViewFetch
-            return encode(kind(query.keys, query.pages, query.counts, query.revision, self._view_id))
-        return encode(query)
+        """The request for a fetch, with the view's id if there is one."""
+        return encode(replace(query, reader=self._view_id) if self._view_id else query)

@@ -32,12 +32,10 @@ from quorate.replicated.transactions.read_requests import ReadRequest, fetch_of
 from quorate.replicated.transactions.speculation import Speculation
 from quorate.replicated.transactions.transaction import Transaction, prefix_end
 from quorate.replicated.transactions.working_set import WorkingSet
-from quorate.results import result_of
 from quorate.sync_client import SyncClient
 from storage.kv.messages.commit_protocol import (
     Fetch,
     Fetched,
-    IndexFetch,
     OffsetPage,
     PageRequest,
     Range,
@@ -216,9 +214,8 @@ class FetchingSource:
         fetched = keep(result)
         if fetched:
             return fetched
-        # The answer is a refusal, and decoding it raises the matching error. Only `decoded` can raise IndexUnready.
-        decode: Callable[[bytes, Any], Fetched] = decoded if isinstance(request, IndexFetch) else result_of
-        return decode(result, Fetched)
+        refusal: Fetched = decoded(result, Fetched)  # The answer is a refusal, so this raises the matching error.
+        return refusal
 
     async def _read(self, request: Fetch) -> bytes:
         query = ForStore(encode(request))

@@ -28,9 +28,10 @@ from typing import Final, NamedTuple
 from quorate.client import Client
 from quorate.internals import copies_of, loop_of, spawn, timeout_of
 from quorate.replicated.following.partial_copy import ANSWERED_BYTES_MAX, PartialCopy
+from quorate.replicated.transactions.read_requests import asks_index
 from quorate.results import exception_of
 from quorate.watch import is_transient
-from storage.kv.messages.commit_protocol import Fetch, Fetched, IndexFetch
+from storage.kv.messages.commit_protocol import Fetch, Fetched
 from storage.kv.messages.keys import key_bytes, prefix_span
 from storage.kv.messages.layout import BEING_RESTORED
 from storage.kv.messages.protocol import LIST_BYTES_MAX, ChangesIn, Failed, encode, watch
@@ -103,9 +104,10 @@ class LocalCopy:
         Until then, the present view serves it from a small cache, `PartialCopy.answers`. We ask for a new view at once
         if that cache is filling up, or cannot have this answer because the view is at another revision.
         """
-        # We could not keep the answer up to date if it has entries of an index, or keys of another instance.
+        # We could not keep the answer up to date if it has an offset, entries of an index, or keys of another instance.
         starts = [*request.named_keys, *(start for start, _ in request.named_spans)]
-        if not isinstance(request, IndexFetch) and all(key.startswith(self._prefix) for key in starts):
+        has_entries = any(map(asks_index, request.pages)) or any(map(asks_index, request.counts))
+        if type(request) is Fetch and not has_entries and all(key.startswith(self._prefix) for key in starts):
             self._fetched.append((request, fetched, size))
         self._fetched_bytes += size
         is_late = fetched.revision != self.view.rows.revision

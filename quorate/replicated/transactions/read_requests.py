@@ -22,9 +22,7 @@ from typing import Final, TypeAlias
 from storage.kv.messages.commit_protocol import (
     RANGES_MAX,
     ROWS_READ_MAX,
-    CountFetch,
     Fetch,
-    IndexFetch,
     OffsetFetch,
     OffsetPage,
     PageRequest,
@@ -89,12 +87,6 @@ def fetch_of(requests: Sequence[ReadRequest], revision: int | None) -> Fetch:
             room -= len(request[0]) + len(request[1])
         if room < 0:
             break
-    # A plain `Fetch` reads only tables. An `IndexFetch` may also have pages of an index, a `CountFetch` also counts of
-    # an index, and an `OffsetFetch` also offsets. We send the simplest that will do, since older servers lack the rest.
     if has_offset:
         return OffsetFetch(query.keys, query.pages, query.counts, revision)  # type: ignore[arg-type]
-    if query.counts and any(map(asks_index, query.counts)):
-        return CountFetch(query.keys, query.pages, query.counts, revision)
-    if query.pages and any(map(asks_index, query.pages)):
-        return IndexFetch(query.keys, query.pages, query.counts, revision)
     return query

@@ -18,9 +18,8 @@ from quorate.replicated.transactions.transaction import Transaction, prefix_end
 from quorate.results import result_of
 from storage.kv.messages.claim_protocol import Claimed
 from storage.kv.messages.commit_protocol import (
-    CountFetch,
+    Fetch,
     Fetched,
-    IndexFetch,
     OffsetFetch,
     OffsetPage,
     PageRequest,
@@ -81,12 +80,12 @@ class StoreSource:
 
     def lookup(self, index: StoredIndex, page: PageRequest, /) -> Rows | None:
         """A page of an index's sort keys; None if the store cannot have this index."""
-        answer = self._ask(index, encode(IndexFetch([], [page], [])))
+        answer = self._ask(index, encode(Fetch([], [page], [])))
         return answer.pages[0] if answer else None
 
     def count_sort_keys(self, index: StoredIndex, span: Range, /) -> int | None:
         """How many sort keys a range of an index has; None if the store cannot have this index."""
-        answer = self._ask(index, encode(CountFetch([], [], [span])))
+        answer = self._ask(index, encode(Fetch([], [], [span])))
         return answer.counts[0] if answer else None
 
     def page_at(self, index: StoredIndex | None, page: OffsetPage, /) -> Rows | None:

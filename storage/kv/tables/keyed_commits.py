@@ -39,7 +39,7 @@ _LONG_DELAY_MS: Final = 3_600_000
 """A job with a longer delay than any pause before a retry gets all its attempts, whatever has failed before."""
 
 
-def jobs_error(commit: KeyedCommit) -> Failed | None:
+def jobs_error(commit: Commit) -> Failed | None:
     """Why the store refuses a commit's jobs, whatever its state; None if it does not."""
     if len(commit.jobs) > ROWS_WRITTEN_MAX:
         limit = frozen_texts.WRITE_ROWS_LIMIT.format(ROWS_WRITTEN_MAX)
@@ -51,7 +51,7 @@ def jobs_error(commit: KeyedCommit) -> Failed | None:
     return Failed("bad_request", frozen_texts.BAD_KEYED_JOB)
 
 
-def _is_valid(commit: KeyedCommit, locator: str, job: str | int | None) -> bool:
+def _is_valid(commit: Commit, locator: str, job: str | int | None) -> bool:
     """Whether a locator's new job is an append to the locator's queue, a written item with its tag, or None."""
     if not is_locator(locator):
         return False
@@ -60,12 +60,12 @@ def _is_valid(commit: KeyedCommit, locator: str, job: str | int | None) -> bool:
     return job is None or (isinstance(commit.writes.get(job), bytes) and locator_key_of(job) == locator)
 
 
-def replaced_jobs(keys: Keyspace, commit: KeyedCommit) -> list[bytes]:
+def replaced_jobs(keys: Keyspace, commit: Commit) -> list[bytes]:
     """The waiting items that a commit may replace. The store first expires those of them whose deadline has passed."""
     return [key_bytes(read_locator(keys, queue_of(locator), key_bytes(locator)).waiting) for locator in commit.jobs]
 
 
-def plain_writes(keys: Keyspace, commit: KeyedCommit, stems: dict[str, str], revision: int) -> dict[str, Write]:
+def plain_writes(keys: Keyspace, commit: Commit, stems: dict[str, str], revision: int) -> dict[str, Write]:
     """All writes of a commit that has passed `jobs_error`: its own, its appends, its locators and the replaced jobs.
 
     stems: for some queues, what the appended keys begin with in place of the queue's prefix, so that they sort last.

@@ -6,16 +6,16 @@ is an ordinary row that expires.
 
 from __future__ import annotations
 
-from msgspec.structs import astuple, replace
+from msgspec.structs import replace
 
-from storage.kv.messages.commit_protocol import ROWS_WRITTEN_MAX, KeyedCommit, TopicCommit
+from storage.kv.messages.commit_protocol import ROWS_WRITTEN_MAX, TopicCommit
 from storage.kv.messages.keys import key_bytes
 from storage.kv.messages.topic_keys import id_after, last_id_in, last_id_key, message_key
 from storage.kv.state.keyspace import Keyspace
 from storage.kv.state.records import value_of
 
 
-def with_messages_as_rows(keys: Keyspace, commit: TopicCommit) -> KeyedCommit:
+def with_messages_as_rows(keys: Keyspace, commit: TopicCommit) -> TopicCommit:
     """Turn a commit's messages into ordinary writes, with the keys that follow each topic's last id in the store."""
     writes, expiries, last_ids = commit.writes.copy(), commit.expiries.copy(), dict[str, str]()
     # The slice limits the work for an oversized commit. It loses no message, because that many messages and their last
@@ -29,6 +29,4 @@ def with_messages_as_rows(keys: Keyspace, commit: TopicCommit) -> KeyedCommit:
         last_ids[topic] = id_after(previous, commit.stamp)
     for topic, last_id in last_ids.items():
         writes[last_id_key(topic)] = last_id.encode()
-    # `TopicCommit` is a subclass of `KeyedCommit`, so the fields that it inherits come first.
-    inherited = astuple(commit)[: len(KeyedCommit.__struct_fields__)]
-    return replace(KeyedCommit(*inherited), writes=writes, expiries=expiries)
+    return replace(commit, writes=writes, expiries=expiries, messages=[])

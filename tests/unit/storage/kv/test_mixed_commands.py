@@ -14,7 +14,7 @@ from storage.kv import store as store_module
 from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages import protocol as kv
 from storage.kv.messages.claim_protocol import Claim, Claimed, ClaimOutcome
-from storage.kv.messages.commit_protocol import Commit, Fetch, Fetched, IndexFetch, Ticket, TimedCommit, WideTicket
+from storage.kv.messages.commit_protocol import Commit, Fetch, Fetched, Ticket, TimedCommit, WideTicket
 from storage.kv.messages.index_entries import IndexDefinition, IndexPart, row_key
 from storage.kv.messages.keys import ALL_KEYS, prefix_span
 from storage.kv.state import indexes, keyspace
@@ -220,9 +220,7 @@ class Replicas:
         table, definition = self.rng.choice(INSTANCES) + "users/", self.rng.choice(DEFINITIONS)
         revision = max(1, self.keys.revision - self.rng.choice((0, 0, 1, 2, 9)))
         scan = Fetch([], [(*all_of(table), False, 99)], [all_of(table)], revision)
-        lookup = IndexFetch(
-            [], [(*all_of(definition.key(table) + "/"), False, 99)], [], revision, self.rng.randrange(2)
-        )
+        lookup = Fetch([], [(*all_of(definition.key(table) + "/"), False, 99)], [], revision, self.rng.randrange(2))
         answers = [(read(store, kv.encode(scan)), read(store, kv.encode(lookup))) for store in self.stores]
         scans = [one for one, _ in answers if isinstance(one, Fetched)]
         assert all(one.counts == [len(one.pages[0][0])] for one in scans)

@@ -14,7 +14,7 @@ from quorate.replicated.calls.call import Invocation
 from quorate.replicated.calls.runner import runner_of
 from quorate.replicated.transactions.transaction import Transaction
 from storage.kv.messages import protocol as kv
-from storage.kv.messages.commit_protocol import CloseView, ViewFetch
+from storage.kv.messages.commit_protocol import Fetch
 from storage.kv.state import history
 from storage.kv.store import KeyValueStore
 from storage.levels import LEVEL
@@ -40,7 +40,7 @@ class TwoServers(Client):
         self._own_reads.address = "this host" if has_own else ""
         self.silences = 0.0
         """How many more reads the server on this host leaves unanswered."""
-        self.asked: list[type] = []
+        self.asked: list[object] = []
         self.write(kv.put_many({key_of(row): b"%d" % (row + 1) for row in range(ROWS)}))
 
     def write(self, command: bytes) -> bytes:
@@ -66,7 +66,7 @@ class TwoServers(Client):
         return await self._read(self.leader, query)
 
     async def _read(self, store: KeyValueStore, query: bytes) -> bytes:
-        self.asked.append(type(kv.decode_query(query)))
+        self.asked.append(kv.decode_query(query))
         return store.read(query)
 
     async def propose(self, command: bytes, *, timeout_s: float | None = None) -> bytes:
@@ -155,4 +155,4 @@ async def test_a_short_call_asks_for_no_view() -> None:
 
     await client.walk({}, rows=8)
 
-    assert not {ViewFetch, CloseView} & {*client.asked}
+    assert all(type(query) is Fetch and not query.reader for query in client.asked)

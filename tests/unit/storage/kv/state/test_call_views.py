@@ -15,7 +15,6 @@ from storage.kv.messages.commit_protocol import (
     Fetch,
     Fetched,
     TimedCommit,
-    ViewFetch,
 )
 from storage.kv.messages.etcd_protocol import DeadlinesRequest
 from storage.kv.messages.protocol import etcd_result
@@ -45,9 +44,9 @@ def ask(store: KeyValueStore, query: Fetch | CloseView) -> Fetched | str:
     return result if isinstance(result, Fetched) else result.code
 
 
-def whole(revision: int | None, reader: int = 7) -> ViewFetch:
+def whole(revision: int | None, reader: int = 7) -> Fetch:
     """A fetch of each kind."""
-    return ViewFetch(["t/a", "t/c"], [(*ALL, False, 10)], [ALL], revision, reader)
+    return Fetch(["t/a", "t/c"], [(*ALL, False, 10)], [ALL], revision, reader)
 
 
 def flood(store: KeyValueStore) -> None:
@@ -91,7 +90,7 @@ def test_a_fetch_of_a_past_revision_shows_that_revision_with_and_without_a_view(
         (start, end), reverse, limit = sorted(rng.sample(keys, 2)), rng.random() < 0.5, rng.randint(1, 20)
         rows = sorted((one for one in states[revision].items() if start <= one[0] < end), reverse=reverse)
         asked = keys, [(start, end, reverse, limit)], [(start, end)], revision
-        for query in (Fetch(*asked), ViewFetch(*asked, reader=7)):
+        for query in (Fetch(*asked), Fetch(*asked, reader=7)):
             answer = ask(store, query)
             assert isinstance(answer, Fetched)
             assert [value for value, _ in answer.rows] == [*map(states[revision].get, keys)]
@@ -102,18 +101,19 @@ def test_a_fetch_of_a_past_revision_shows_that_revision_with_and_without_a_view(
 def test_a_call_beyond_the_limits_reads_the_history(store: KeyValueStore, monkeypatch: pytest.MonkeyPatch) -> None:
     """It takes no other call's view, and gets one when there is room."""
     views = store.keyspace.history.call_views
-    answers = [ask(store, whole(1, reader)) for reader in range(CALL_VIEWS_MAX + 1)]
+    last = CALL_VIEWS_MAX + 1
+    answers = [ask(store, whole(1, reader)) for reader in range(1, last + 1)]
     assert answers[0] == answers[-1]
-    assert (len(views), views.read(CALL_VIEWS_MAX, 1)) == (CALL_VIEWS_MAX, None)
+    assert (len(views), views.read(last, 1)) == (CALL_VIEWS_MAX, None)
 
-    ask(store, CloseView(0))
+    ask(store, CloseView(1))
     store.apply(kv.put_many({"t/a": b"", "t/b": b""}))
     with monkeypatch.context() as patched:
         patched.setattr(keyspace, "UNDONE_CHANGES_MAX", 1)
-        assert ask(store, whole(1, CALL_VIEWS_MAX)) == answers[0]
-        assert views.read(CALL_VIEWS_MAX, 1) is None
-    assert ask(store, whole(1, CALL_VIEWS_MAX)) == answers[0]
-    assert views.read(CALL_VIEWS_MAX, 1) is not None
+        assert ask(store, whole(1, last)) == answers[0]
+        assert views.read(last, 1) is None
+    assert ask(store, whole(1, last)) == answers[0]
+    assert views.read(last, 1) is not None
 
 
 def test_a_view_ends_when_its_reader_has_gone(store: KeyValueStore) -> None:

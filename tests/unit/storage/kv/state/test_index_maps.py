@@ -9,7 +9,7 @@ import pytest
 from storage.errors import DamagedPageError
 from storage.kv import legacy_snapshots
 from storage.kv.messages import protocol as kv
-from storage.kv.messages.commit_protocol import IndexFetch, TimedCommit
+from storage.kv.messages.commit_protocol import Fetch, TimedCommit
 from storage.kv.messages.index_entries import IndexDefinition, IndexPart
 from storage.kv.state import index_maps
 from storage.kv.state.sorted_map import SortedMap
@@ -42,7 +42,7 @@ def with_instances(count, rows=1):
 
 def plans(store, number):
     key = PLAN.key(table(number))
-    answer = read(store, kv.encode(IndexFetch([], [(key + "/", key + "0", False, 1_000)], [])))
+    answer = read(store, kv.encode(Fetch([], [(key + "/", key + "0", False, 1_000)], [])))
     return [msgspec.json.decode(value)["plan"] for _, value in answer.pages[0][0]]
 
 

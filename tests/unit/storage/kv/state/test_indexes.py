@@ -19,7 +19,7 @@ from storage.kv.messages.commit_protocol import (
     CommitConflict,
     Fetch,
     Fetched,
-    IndexFetch,
+    PlainFetch,
     Ticket,
     TimedCommit,
     Unindexed,
@@ -63,7 +63,7 @@ def span(definition: IndexDefinition, *values: object) -> tuple[str, str]:
 
 
 def look_up(store: KeyValueStore, where: tuple[str, str], revision: int | None = None, reader: int = 0) -> KvResult:
-    return read(store, encode(IndexFetch([], [(*where, False, 5_000)], [], revision, reader)))
+    return read(store, encode(Fetch([], [(*where, False, 5_000)], [], revision, reader)))
 
 
 def found(store: KeyValueStore, definition: IndexDefinition, *values: object, **at: Any) -> list[str]:
@@ -142,7 +142,7 @@ class Story:
         virtual = [(f"{span(definition)[0]}{entry}{key[len(TABLE) :]}", value) for entry, key, value in entries]
         reverse = rng.random() < 0.5
         wanted = sorted((one for one in virtual if start <= one[0] < end), reverse=reverse)
-        answer = read(store, encode(IndexFetch([], [(start, end, reverse, 999)], [], revision, rng.randrange(3))))
+        answer = read(store, encode(Fetch([], [(start, end, reverse, 999)], [], revision, rng.randrange(3))))
         assert answer == Fetched([], [(wanted, False)], [], revision)
         self.checked += 1
         if revision == store.revision:
@@ -404,9 +404,9 @@ def test_lookups_need_the_right_to_their_table_and_show_no_other() -> None:
     store.apply(kv.put("secret", row("p1")))
     start = span(PLAN)[0]
 
-    for one in (IndexFetch([], [(start, "z", False, 9)], []), TimedCommit(lookups=[(start, "z", 0)])):
+    for one in (Fetch([], [(start, "z", False, 9)], []), TimedCommit(lookups=[(start, "z", 0)])):
         assert keys_in(one) == [TABLE]
-    assert keys_in(IndexFetch([], [], [(start, "z")])) == [""]
+    assert keys_in(Fetch([], [], [(start, "z")])) == keys_in(PlainFetch([], [], [(start, "z")])) == [TABLE]
     assert look_up(store, (start, "z")) == look_up(store, span(PLAN))
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from storage.chunk_stream import chunks_of
 from storage.errors import BadSnapshotError, DamagedPageError
-from storage.kv.messages.commit_protocol import Fetched, IndexFetch, TimedCommit
+from storage.kv.messages.commit_protocol import Fetch, Fetched, TimedCommit
 from storage.kv.messages.index_entries import IndexDefinition, IndexPart, row_key
 from storage.kv.messages.protocol import encode, put
 from storage.kv.state.index_maps import Entries
@@ -28,7 +28,7 @@ def row(plan):
 
 def found(store, plan):
     start = f"{PLAN.key(TABLE)}/{PLAN.text([plan])}"
-    answer = read(store, encode(IndexFetch([], [(start, start[:-1] + "$", False, 100)], [])))
+    answer = read(store, encode(Fetch([], [(start, start[:-1] + "$", False, 100)], [])))
     assert isinstance(answer, Fetched)
     return [row_key(PLAN, key).removeprefix(TABLE) for key, _ in answer.pages[0][0]]
 

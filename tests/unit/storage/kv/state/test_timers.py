@@ -15,7 +15,7 @@ from storage.backup.staging import StorePlan
 from storage.backup.store_draft import Records, StoreDraft
 from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages import protocol as kv
-from storage.kv.messages.commit_protocol import Commit, CommitConflict, Fetch, Fetched, TimedCommit, ViewFetch
+from storage.kv.messages.commit_protocol import Commit, CommitConflict, Fetch, Fetched, TimedCommit
 from storage.kv.state import keyspace
 from storage.kv.state.deadlines import EXPIRY_MAX_MS
 from storage.kv.state.records import deadline_of, first_head, with_deadline
@@ -113,7 +113,7 @@ class Model:
         asked = 0 if at == store.revision else at
         within = sorted((key, value) for key, value in rows.items() if start <= key < end)
         questions: Any = KEYS, [(start, end, False, 99), (start, end, True, 99)], [(start, end)], at
-        for query in (Fetch(*questions), ViewFetch(*questions)):
+        for query in (Fetch(*questions), Fetch(*questions, reader=7)):
             fetched = read(store, kv.encode(query))
             assert isinstance(fetched, Fetched)
             assert [value for value, _ in fetched.rows] == [*map(rows.get, KEYS)]

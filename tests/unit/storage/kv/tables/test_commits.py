@@ -9,7 +9,7 @@ from actors.gateway.admission.permissions import keys_in, missing_right
 from storage.envelope import RAW
 from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages import protocol as kv
-from storage.kv.messages.commit_protocol import BEING_DELETED, Commit, CommitConflict, Fetch, Fetched, Ticket, ViewFetch
+from storage.kv.messages.commit_protocol import BEING_DELETED, Commit, CommitConflict, Fetch, Fetched, Ticket
 from storage.kv.messages.keys import KEY_BYTES_MAX
 from storage.kv.state.history import History
 from storage.kv.store import KeyValueStore
@@ -265,7 +265,7 @@ def test_a_view_does_not_open_the_middle_of_a_very_long_delete(
     middle = store.revision
 
     def fetched(key: str) -> kv.KvResult:
-        return kv.decode_result(store.read(kv.encode(ViewFetch([key], [], [], middle, reader=1))))
+        return kv.decode_result(store.read(kv.encode(Fetch([key], [], [], middle, reader=1))))
 
     assert fetched("q/0000") == Fetched([(None, 0)], [], [], middle)
     while store.keyspace.sweeps:

@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from storage.kv.messages.commit_protocol import BEING_DELETED, IndexFetch, OffsetFetch, OffsetPage, TimedCommit
+from storage.kv.messages.commit_protocol import BEING_DELETED, Fetch, OffsetFetch, OffsetPage, TimedCommit
 from storage.kv.messages.index_entries import IndexDefinition, IndexPart
 from storage.kv.messages.protocol import Put, decode_result, encode
 from storage.kv.state import keyspace
@@ -47,7 +47,7 @@ def test_a_page_is_a_slice(store, expires, steps):
             stem, reverse = rng.choice([TABLE, f"{ENTRIES}i01"]), rng.random() < 0.5
             span = f"{stem}{start:03}", f"{stem}{end:03}"
             revision, reader = max(1, store.revision - rng.choice([0, 1, 9])), rng.choice([0, 0, 1])
-            whole, _ = ask(store, IndexFetch([], [(*span, reverse, 999)], [], revision)).pages[0]
+            whole, _ = ask(store, Fetch([], [(*span, reverse, 999)], [], revision)).pages[0]
             offset = rng.randrange(len(whole) + 3)
             answer = ask(store, OffsetFetch([], [OffsetPage(*span, reverse, 3, offset)], [], revision, reader))
             assert answer.pages == [(whole[offset : offset + 3], len(whole) > offset + 3)]

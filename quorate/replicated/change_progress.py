@@ -137,11 +137,13 @@ class OwnInserts:
         The batch has walked from `start` to just before `after`, and the change stops at `end`. All are stored keys.
         """
         rows = self._rows
-        touched = rows.keys_after(0)  # These are all keys that the run has read or assigned.
+        # These are all keys that the run has read or assigned, and still has. Only the transaction knows of counters.
+        touched = [key for key in rows.keys_after(0) if rows.value(key) is not ABSENT]
+        touched += [key for key, write in rows.reader().writes.items() if write is not None and not rows.keeps(key)]
         scanned = rows.reader().scanned  # These are the stored keys that its loops have come to.
         # A scanned key before `after` is an old row that the walk has passed. Any other row may be an own one.
         not_passed = (key for key in touched if key >= after or key not in scanned)
-        candidates = [key for key in not_passed if start <= key < end and rows.value(key) is not ABSENT]
+        candidates = [key for key in not_passed if start <= key < end]
         inserted = {key: self._exclusion(key) for key in rows.reader().absent_before(candidates)}
         self.added = [*inserted.values()]
         # Only the rows that the walk has yet to reach need an exclusion.
@@ -151,6 +153,8 @@ class OwnInserts:
 
     def is_replaced(self, key: str) -> bool:
         """Whether this batch has deleted the key and assigned it again, or has moved another row there."""
+        if not self._rows.keeps(key):  # If it is a counter, only the expiry that a delete sets is left to show that.
+            return key in self._rows.reader().expiries
         return self._rows.was_deleted(key) or (bool(self._moved) and id(self._rows.value(key)) in self._moved)
 
     def _take_stored(self, folder: str, key: str) -> bool:

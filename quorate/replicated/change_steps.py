@@ -40,6 +40,7 @@ from quorate.replicated.change_progress import (
 )
 from quorate.replicated.encoding.layout import path_segment
 from quorate.replicated.tables.containers import Table, stored_items, stored_range
+from quorate.replicated.tables.counters import Counters
 from quorate.replicated.tables.rows import Rows
 from quorate.replicated.transactions.transaction import Transaction
 from storage.kv.messages.layout import CHANGES
@@ -180,7 +181,7 @@ class ChangeSteps:
         return StepResult(CheckpointOrigin.MOVED, checkpoint, rows=len(self.tried))
 
     def _change_some(
-        self, state: Any, table: Table[Any, Any], prefix: str, checkpoint: Checkpoint, wanted: int
+        self, state: Any, table: Table[Any, Any] | Counters[Any], prefix: str, checkpoint: Checkpoint, wanted: int
     ) -> Checkpoint:
         """Change rows until the batch reaches its size, bytes or time. Returns the checkpoint after them."""
         assert checkpoint.left
@@ -224,12 +225,10 @@ class ChangeSteps:
             exclusions=exclusions,
         )
 
-    def _change_row(self, state: Any, table: Table[Any, Any], key: Any, row: Any) -> None:
+    def _change_row(self, state: Any, table: Table[Any, Any] | Counters[Any], key: Any, row: Any) -> None:
         """Call the function for one row, or else assign the row again. An exception leaves `is_in_change` set."""
         self.is_in_change = True
-        if self._change is None:
-            table[key] = row
-        else:
+        if self._change is not None:
             result = self._change(state, key, row)
             # A lambda such as `lambda shop, key, row: shop.prices.pop(key)` returns the row, which is harmless. Any
             # other result was most likely meant to replace the row.
@@ -238,6 +237,10 @@ class ChangeSteps:
                     f"{self._label} does not store the value that your function returns. Assign the value to the table "
                     "instead"
                 )
+        elif isinstance(table, Counters):
+            table[key].reset(row)
+        else:
+            table[key] = row
         self.is_in_change = False
 
     def _checkpoint_key(self, prefix: str) -> str:

@@ -88,7 +88,7 @@ class ReplicatedMethod[**P, R]:
         It affects only their speed.
         """
 
-    def run(
+    def run(  # noqa: C901 - every call passes here, and each helper would cost it a call
         self,
         handle: Any,
         args: tuple[Any, ...],
@@ -156,6 +156,8 @@ class ReplicatedMethod[**P, R]:
             # If the store was restored since the class was checked against it, the error may come from a misread row.
             # This then stops the run instead, and the call is repeated after a new check.
             backend.schema.confirm_check(transaction, rows.classes)
+            if transaction.seen_expiring:
+                backend.expire_old_counters(transaction, has_raised=True)
             raise
         finally:
             rows.is_open = False
@@ -166,6 +168,8 @@ class ReplicatedMethod[**P, R]:
         # value is free. We then run the method again on the same transaction, which now knows better.
         if is_done:
             backend.schema.confirm_check(transaction, rows.classes)
+            if transaction.seen_expiring:
+                backend.expire_old_counters(transaction, has_raised=False)
             return result
         transaction.discard_writes()
         return self.run(handle, args, kwargs, across_runs, transaction, stored)

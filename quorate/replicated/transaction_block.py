@@ -131,6 +131,8 @@ def _new_block(handle: Replicated, backend: Backend, opener: FrameType) -> Itera
             OPEN_BLOCK.set(outer_block)
         if call.pid == os.getpid():  # A forked child must not release what its parent holds.
             batch.close()
+            if call.transaction.seen_expiring:
+                backend.expire_old_counters(call.transaction, has_raised=failure is not None)
         # We meter only the block's waits, because the time of its own code holds up no other call.
         began = perf_counter() - batch.waited_s
         stop_meter(call, began, backend.prefix, backend.method_counts, failure)

@@ -68,7 +68,7 @@ def test_changing_replicated_classes(tmp_path: Path) -> None:
     append(tmp_path / "tests/unit/quorate/replicated/test_classes.py", test.text)
     assert "1 failed" in shell.run(run_test).stdout
 
-    insert(tmp_path / "quorate/replicated/tables/containers.py", method.text)
+    insert(tmp_path / "quorate/replicated/tables/counters.py", method.text)
     assert "1 passed" in shell.run(run_test).stdout
 
 

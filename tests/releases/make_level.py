@@ -532,6 +532,22 @@ def with_restored_instance(run: Callable[[int, Plain], Plain]) -> None:
         run(0, ["restore_instance", instance, 2, "commit", 2])
 
 
+def with_counters(run: Callable[[int, Plain], Plain]) -> None:
+    """Commits within and outside their bounds, on counters that expire, are damaged, or have had no deadline."""
+    rng, table = Random(0), "replicated/n/i/t/"
+    keys = [f"{table}{number}" for number in range(4)]
+    revision = run(0, ["put_many", keys[:2], [b"3", b"?"]])[1]
+    for number in range(200):
+        compared, changed = rng.choice(keys), rng.choice(keys)
+        low = rng.randrange(-4, 4)
+        bounds, writes = {compared: [low, low + rng.randrange(9)]}, {changed: rng.choice((1, 2, -2, b"0", None))}
+        ticket = ["replicated/n/i/~turns", number % 2, 50]
+        reads = [[changed] if number % 7 == 0 else [], [], [], []]
+        later = [{}, [], [], {}, [], bytes(6), bounds, {changed: rng.choice((300, 900, -1))}]
+        run(40, ["commit_counter", revision, *reads, writes, [], ticket, *later])
+        revision = run(0, ["txn", [], [["get", changed]], []])[2] - number % 3
+
+
 SCENARIOS = (
     (4, at_level_4),
     (4, with_deadlines),
@@ -552,6 +568,7 @@ SCENARIOS = (
     (10, with_unique_values),
     (11, with_unique_rules),
     (11, with_restored_instance),
+    (12, with_counters),
     (4, with_indexes),
 )
 """Each with its first level. `with_indexes` comes last, because it leaves a build unfinished for the snapshot."""

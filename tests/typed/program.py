@@ -8,11 +8,14 @@ from datetime import datetime
 from typing import assert_type
 
 from quorate import (
+    Counter,
+    Counters,
     Index,
     Queue,
     Replicated,
     SyncClient,
     Table,
+    change_rows,
     command,
     consume,
     query,
@@ -114,3 +117,40 @@ async def stale_answers(site: Site) -> None:
     """An answer that may be None keeps its type."""
     assert_type(site.user.stale(5).answer, User | None)
     assert_type((await site.user.stale_aio(5)).answer, User | None)
+
+
+class Account(Replicated, name="account"):
+    """Counters have typed keys, and their totals are ints."""
+
+    balance: Counter
+    calls: Counters[str] = Counters(ttl_s=60)
+    costs: Counters[tuple[datetime, str]]
+
+    @command
+    def right(self, key: str, hour: datetime) -> int:
+        """A counter compares with numbers and with other counters."""
+        assert_type(self.calls[key], Counter)
+        assert_type(self.balance >= 0.5 and self.calls[key] < self.balance, bool)
+        assert_type(self.costs.range(prefix=(hour,)), Iterator[tuple[tuple[datetime, str], int]])
+        assert_type(list(self.calls), list[str])
+        self.costs[hour, key].add(2)
+        del self.calls[key]
+        return sum(total for _, total in self.calls.range())
+
+    @command
+    def wrong(self) -> None:
+        """Neither is a dict or an int."""
+        self.calls[5].add()  # type: ignore[index]
+        self.calls["ann"] = 1  # type: ignore[index]
+        self.calls["ann"].add(0.5)  # type: ignore[arg-type]
+        print(self.balance - 1)  # type: ignore[operator]
+
+
+def forget_calls(account: Account) -> None:
+    """`change_rows` passes each counter's total."""
+
+    def forget(account: Account, key: str, total: int) -> None:
+        if not total:
+            del account.calls[key]
+
+    change_rows(account, Account.calls, forget, name=None)

@@ -36,12 +36,13 @@ def note_contested(calls: list[MethodCall], contested: list[Range]) -> None:
 def _contested_key(call: MethodCall, contested: list[Range]) -> str:
     """A key in these ranges that the call has used, or "".
 
-    A key that was read comes before one that was only written. Among those, the call's present `contested` comes first,
-    so that the answer stays the same from poll to poll. For a lookup in an index, it returns the table's prefix.
+    A key that was read exactly comes before one that was only compared or written. Among those, the call's present
+    `contested` comes first, so that the answer stays the same from poll to poll. For a lookup in an index, it returns
+    the table's prefix.
     """
     run = call.transaction
-    reads = [*map(range_of, [*run.read, *run.guessed]), *run.read_spans, *run.counted]
-    for spans in (reads, map(range_of, run.writes)):
+    reads = [*map(range_of, [*run.exact_reads(), *run.guessed]), *run.read_spans, *run.counted]
+    for spans in (reads, map(range_of, [*run.bounds, *run.writes])):
         if keys := {start for start, end in spans if overlaps(contested, start, end)}:
             return call.contested if call.contested in keys else min(keys)
     for lookups in run.indexes.values():
@@ -60,7 +61,8 @@ def awaited_rows(calls: list[MethodCall]) -> list[Range]:
     for call in contested_or_all(calls):
         run = call.transaction
         # These are the rows that the call has changed on the basis of their old values, read or guessed.
-        keys = [key for key in run.writes if key in run.read or key in run.guessed]
+        read = run.exact_reads()
+        keys = [key for key in run.writes if key in read or key in run.guessed]
         if call.contested:
             keys.append(call.contested)
         likely = [*map(range_of, keys), *_scanned_ranges(run)]

@@ -15,6 +15,7 @@ is counted or traced must not take a fast path (`is_observed`).
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
@@ -55,6 +56,11 @@ class Cause(StrEnum):
     """Why a call was costly, and what to try."""
 
     CONFLICTS = "other calls keep changing what it reads in {field}. {advice}"
+    COUNTER = (
+        "it reads the exact value of the counter {field}, which other calls keep changing. That happens with `.value`, "
+        "`int()`, a formatted text such as a log line, `range` and `len`. In the command, only compare the counter, as "
+        "in `if self.{name} >= 1`, and call `add`. Read its value in a query"
+    )
     SCAN = "it scans {rows:,} rows of {table}. {advice}"
     UNBUILT = (
         "it scans {rows:,} rows of {table}, because the servers do not maintain the index that it uses. If this "
@@ -81,6 +87,8 @@ class Cause(StrEnum):
 
 _warned: Final[dict[tuple[str, Cause], object]] = {}
 """The methods, by their labels, and the causes that have been logged. `_warn_once` explains the values."""
+_counter_losses: Final[Counter[str]] = Counter()
+"""By the label of a method, how many commits it has lost over counters that it has read exactly."""
 
 
 @dataclass
@@ -185,8 +193,9 @@ def stop_meter(
     if statistics is not None:
         count_call(statistics, scope, call, took_s, error)
     is_costly = call.conflicts or call.fetches >= MANY_FETCHES or took_s >= SLOW_S
-    cause = _cause(call, took_s, error) if is_costly else None
-    if cause:
+    if call.conflicts and _keeps_losing_over_counter(call, took_s):
+        _warn(call, scope, took_s, Cause.COUNTER)
+    elif is_costly and (cause := _cause(call, took_s, error)):
         _warn(call, scope, took_s, cause)
 
 
@@ -241,6 +250,18 @@ def _cause(call: MethodCall, took_s: float, error: BaseException | None) -> Caus
     return Cause.OTHER_CALLS if call.held_up_s > (took_s - call.running_s) / 2 else Cause.CLUSTER
 
 
+def _keeps_losing_over_counter(call: MethodCall, took_s: float) -> bool:
+    """Count the call's losses if they were over a counter that it has read exactly, and return whether to warn.
+
+    A reservation keeps the losses of each call few, so we add up those of all calls of the method.
+    """
+    field = field_of(call.contested)
+    if not (field and call.runs and field in map(field_of, call.transaction.exact_counters.copy())):
+        return False
+    _counter_losses[call.label] += call.conflicts
+    return _counter_losses[call.label] >= MANY_LOSSES or took_s >= SLOW_S
+
+
 def _lacks_index(call: MethodCall) -> bool:
     """Whether the call's longest scan has taken the place of a lookup, because the servers lacked the index."""
     key = _scan_of(call).key
@@ -281,7 +302,9 @@ def _advice(call: MethodCall, cause: Cause) -> str:
             "read fewer rows": rows_read(run) > 1,
             "spread the changes over more rows": True,
             # An int among the writes is an addition to a Counter.
-            "use a Counter for counting": not any(isinstance(write, int) for write in run.writes.values()),
+            "use a Counter or Counters for numbers that you only compare and add to": not any(
+                isinstance(write, int) for write in run.writes.values()
+            ),
         },
         Cause.SCAN: {
             "declare an index with Table(index=[...]) and look rows up with by(...).find()": not uses_index,
@@ -310,7 +333,12 @@ def _warn(call: MethodCall, scope: str, took_s: float, cause: Cause) -> None:
         return
     scan, counts = _scan_of(call), (call.runs, call.fetches, call.losses)
     field, table = (field_of(key) or "its instance" for key in (call.contested, scan.key))
-    details = {"field": field, "table": table, "rows": scan.rows, "running_s": call.running_s}
+    name = field.rpartition(".")[2]
+    if not call.contested.endswith(f"/{name}"):  # The row is one of many in its field.
+        name += "[key]"
+    details = {"field": field, "name": name, "table": table, "rows": scan.rows, "running_s": call.running_s}
+    if cause in (Cause.CONFLICTS, Cause.COUNTER):  # The row may be in another instance than the one that was called.
+        scope = instance_of(call.contested.encode()).decode() or scope
     # An interrupted call may still be running in another thread, which changes its transaction.
     with suppress(RuntimeError):
         _warn_once(call.label, scope, cause, took_s, counts, advice=_advice(call, cause), **details)

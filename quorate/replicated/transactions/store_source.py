@@ -12,7 +12,7 @@ from __future__ import annotations
 from itertools import islice
 
 from quorate.replicated.encoding.index_layout import ScannedDefinition
-from quorate.replicated.transactions.commit_encoding import encode_commit
+from quorate.replicated.transactions.commit_encoding import commit_of, encode_commit
 from quorate.replicated.transactions.index_reads import StoredIndex, definition_put
 from quorate.replicated.transactions.transaction import Transaction, prefix_end
 from quorate.results import result_of
@@ -122,9 +122,9 @@ class StoreSource:
         """Make the writes of a transaction; returns the store's revision."""
         if not transaction.writes:
             return self.store.revision
-        # `encode_commit` takes the writes from `pending`, which the runs of a batch share. `keep` puts ours there.
+        # `commit_of` takes the writes from `pending`, which the runs of a batch share. `keep` puts ours there.
         transaction.keep()
-        answer = self.store.apply(encode_commit([transaction], self, self.store.revision))
+        answer = self.store.apply(encode_commit(commit_of([transaction], self, self.store.revision)))
         if not transaction.claim:
             return result_of(answer, Changed).revision
         # The transaction ends a consumer's job, and its `claim` has asked for the queue's next items. The consumer

@@ -234,6 +234,7 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
     },
     "docs/applications/classes.md": {
         "Let rows expire": [EXPIRY + "test_the_manuals_login_lasts_an_hour_from_its_renewal"],
+        "Counters": [EXPIRY + "test_the_manuals_budget_is_never_overdrawn"],
         "A rate limit": [EXPIRY + "test_the_manuals_rate_limit_begins_anew_after_its_minute"],
         "An idempotency key": [EXPIRY + "test_the_manuals_idempotency_key_pays_once_a_day"],
         "Instances": ["unit/quorate/replicated/test_instances.py::test_the_manuals_room_moves_a_message"],

@@ -93,12 +93,14 @@ def people(count: int) -> dict[int, User]:
 
 
 class Local(Client):
-    """A client without a network."""
+    """A client without a network. Its store keeps only the kinds of index that `level` has."""
 
     def __init__(self, store: KeyValueStore | None = None, level: int = LEVEL, timeout_s: float = 30) -> None:
         super().__init__(timeout_s=timeout_s)
         self.store = KeyValueStore() if store is None else store
-        self.store.at_cluster_level(level)
+        self.store.at_cluster_level(LEVEL)
+        keys = self.store.keyspace
+        keys.indexes = keys.indexes.at_level(keys.records, level)
         self.requests = self.commits = 0
         self.ms_per_request = 10
         self.may_write = True

@@ -343,6 +343,13 @@ def test_the_manuals_login_lasts_an_hour_from_its_renewal(client: MemoryClient) 
     assert logins.user_of("busy") is None
 
 
+def test_the_manuals_budget_is_never_overdrawn(client: MemoryClient) -> None:
+    budget = of_manual("Counters", "Budget", client)
+    budget.pay_in(10)
+    assert [budget.spend(team, 4) for team in ("a", "b", "a")] == [True, True, False]
+    assert budget.report() == (2, {"a": 4, "b": 4})
+
+
 def test_the_manuals_rate_limit_begins_anew_after_its_minute(client: MemoryClient) -> None:
     limits = of_manual("A rate limit", "Limits", client)
     assert limits.allow("ann")

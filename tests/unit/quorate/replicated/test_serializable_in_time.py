@@ -78,7 +78,7 @@ MUTANTS = {
     "rows expire early": Mutant("expiry", commits._put_all, "wall_ms + in_ms", "wall_ms + in_ms // 2"),
     "rows expire late": Mutant("expiry", commits._put_all, "wall_ms + in_ms", "wall_ms + 2 * in_ms"),
     "a deleted row's expiry stays": Mutant("expiry", Transaction.delete, "self.expire(key, 0)", "pass"),
-    "lookups are not validated": Mutant("indexes", commits._changed, "= _lookups(commit)", "= ()"),
+    "lookups are not validated": Mutant("indexes", commits._changed, "= commit.lookups", "= ()"),
     "a free value is not validated": Mutant(
         "indexes", commits._changed, "(keys, lookups, revision)", "(keys, [one for one in lookups if one[2]], revision)"
     ),

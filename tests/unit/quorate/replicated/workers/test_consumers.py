@@ -203,7 +203,7 @@ def test_items_that_were_let_go_are_back_before_the_next_are_taken(client, monke
 def test_quick_commands_share_commits_which_also_take_the_next_items(client: SyncClient) -> None:
     ledger = Ledger.on(client, "shared")
     ledger.add(*range(64))
-    with patch.object(batch, "encode_commit", wraps=batch.encode_commit) as commits, consume(ledger.jobs, ledger.note):
+    with patch.object(batch, "commit_of", wraps=batch.commit_of) as commits, consume(ledger.jobs, ledger.note):
         wait_until("all are done", lambda: len(ledger.noted()) == 64)
     assert (ledger.noted(), keys(client, "shared", "claimed")) == ([*range(64)], [])
     assert commits.call_count == len([1, 1, 2, 4, 8, 16, 16, 16])

@@ -364,13 +364,12 @@ def test_a_new_job_runs_although_two_attempts_at_an_earlier_job_with_its_key_han
     assert sorted(started) == ["a 1", "a 1", "a 2", "a 2"]
 
 
-def test_level_7_takes_a_command_whose_keyed_job_was_undone(client, pages):
+def test_a_keyed_job_that_was_undone_is_not_appended(pages):
     def script(state):
         with suppress(KeyError), savepoint(state):
             state.add("a")
             raise KeyError
         state.jobs.append("plain")
 
-    memory_of(client).store.at_cluster_level(7)
     pages.run(script)
     assert pages.ready() == ["plain"]

@@ -2,7 +2,7 @@
 
 For example, `book(self, seat)` begins with `self.seats[seat]`. Its first call has to run until it misses that row, and
 then to run again. The profile notes that the first argument was the key, so later calls fetch the row before they run.
-`FirstRead` and `FirstLookup` are the two forms of that note.
+`FirstRead` and `FirstLookup` are the two forms of that note. `UsualReads` predicts the rows that follow the first.
 
 The other fields belong to other shortcuts, and each names the file that uses it. A profile lasts as long as the
 process, and all instances of the class share it.
@@ -11,8 +11,8 @@ process, and all instances of the class share it.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Hashable
-from typing import Any
+from collections.abc import Collection, Hashable
+from typing import Any, Final
 
 from msgspec import Struct
 
@@ -22,6 +22,10 @@ from quorate.replicated.transactions.index_reads import FIRST_PAGE_ROWS, StoredI
 from quorate.replicated.transactions.speculation import Confidence
 from storage.kv.messages.commit_protocol import PageRequest
 from storage.kv.messages.keys import KEY_BYTES_MAX
+from storage.kv.messages.layout import within_instance
+
+_USUAL_READS_MAX: Final = 16
+"""A call that reads more rows than this has a loop, for which prefetch.py makes better predictions."""
 
 
 class FirstRead:
@@ -69,6 +73,55 @@ class FirstLookup:
         return index, (*index.span(entry), False, FIRST_PAGE_ROWS)
 
 
+class UsualReads:
+    """The rows that a command has read in both of its last two examined calls. Later calls fetch them together.
+
+    Suppose that `charge(key)` finds a customer, and then reads that instance's plan, its balance and `windows[key]`.
+    One fetch can bring all three, because their keys within the instance are constant or come from an argument.
+    """
+
+    def __init__(self) -> None:
+        self.rows: dict[str, list[str | FirstRead]] = {}
+        """The keys within an instance. They are under "" for the called instance, or else under its class's prefix."""
+        self._by_argument: dict[tuple[str, int], FirstRead] = {}
+        """The tables in which some run has used an argument as a key, each with the position of that argument."""
+        self._last: set[tuple[str, str | FirstRead]] = set()
+
+    def note_argument(self, prefix: str, keys: KeyCodec, position: int) -> None:
+        """Note that a run reads the table with this prefix at the argument in this position."""
+        table = within_instance(prefix)
+        if (table, position) not in self._by_argument and len(self._by_argument) < _USUAL_READS_MAX:
+            self._by_argument = {**self._by_argument, (table, position): FirstRead(table, keys, position)}
+
+    def learn(self, read: Collection[str], scope: str, arguments: tuple[Any, ...]) -> None:
+        """Examine the keys that a call to the instance `scope` has read."""
+        found: set[tuple[str, str | FirstRead]] = set()
+        for key in read if len(read) <= _USUAL_READS_MAX else ():
+            if suffix := within_instance(key):  # The key of a lock has none.
+                instance = key.removesuffix(suffix)
+                matches = (one for one in self._by_argument.values() if one.key(instance, arguments) == key)
+                found.add((_group_of(instance, scope), next(matches, suffix)))
+        rows: dict[str, list[str | FirstRead]] = {}
+        for group, row in found & self._last:
+            rows.setdefault(group, []).append(row)
+        self.rows, self._last = rows, found
+
+    def keys(self, scope: str, others: Collection[str], arguments: tuple[Any, ...]) -> list[str]:
+        """The keys that a call to the instance `scope` is likely to read there, and in the others it has reached."""
+        keys = []
+        for instance in (scope, *others) if len(others) <= _USUAL_READS_MAX else (scope,):
+            for row in self.rows.get(_group_of(instance, scope), ()):
+                key = instance + row if isinstance(row, str) else row.key(instance, arguments)
+                # An invalid key would fail the fetch of the whole batch, and this instance may have a longer name.
+                if key and len(key) <= KEY_BYTES_MAX // 4:
+                    keys.append(key)
+        return keys
+
+
+def _group_of(instance: str, called: str) -> str:
+    return "" if instance == called else instance[: instance.rfind("/", 0, -1) + 1]
+
+
 class SharingHistory(Struct):
     """How the blocking calls of a method have gone when they shared mutable objects with their callers.
 
@@ -94,6 +147,7 @@ class MethodProfile:
     def __init__(self) -> None:
         self.first_read: FirstRead | FirstLookup | None = None
         """The read with which the method begins, once prefetch.py has seen it take that from an argument."""
+        self.usual_reads = UsualReads()
         self.scattered: set[KeyCodec] = set()
         """The tables, each known by the codec of its keys, of which some run has read more than one row by key. Only
         for these does a miss fetch further keys."""

@@ -283,6 +283,9 @@ def run_command[T](
     file: str,
     rounds: int = 7,
     on_request: tuple[str, ...] = (),
+    *,
+    seconds: float = 0.5,
+    show: Callable[[CallsResult], str] = table,
 ) -> None:
     """Measure, print, and keep a table.
 
@@ -292,7 +295,7 @@ def run_command[T](
     default = f"all but {', '.join(on_request)}" if on_request else "all"
     parser.add_argument("rows", nargs="*", metavar="ROW", help=f"{', '.join(rows)}; {default} by default")
     parser.add_argument("--rounds", type=int, default=rounds)
-    parser.add_argument("--seconds", type=float, default=0.5, help="of each run")
+    parser.add_argument("--seconds", type=float, default=seconds, help="of each run")
     parser.add_argument("--out", type=Path, help="keep the result in this folder, and update the page beside it")
     options = parser.parse_args()
     if unknown := set(options.rows) - rows.keys():
@@ -302,7 +305,7 @@ def run_command[T](
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
     names = options.rows or [name for name in rows if name not in on_request]
     result = measure([rows[name] for name in names], options.rounds, options.seconds)
-    print(table(result))
+    print(show(result))
     pages.publish(result, options.out, file)
 
 

@@ -17,7 +17,7 @@ from pathlib import Path
 import msgspec
 
 from bench.harness.machine import Machine
-from bench.reports.calls import CallsResult
+from bench.reports.calls import CallsResult, costs_table
 from bench.reports.calls import table as calls_table
 from bench.reports.compare import Result, speed_table
 from bench.reports.etcd_api import EtcdApiResult
@@ -48,6 +48,7 @@ MEMBERSHIP = "membership.json"
 GROWTH = "growth.json"
 LARGE = "large-store.json"
 CALLS = "calls.json"
+GATEWAY = "gateway.json"
 WORK = "work.json"
 MILLION = "million.json"
 WIDE = "wide.json"
@@ -192,6 +193,7 @@ RESULTS: Mapping[str, tuple[str, Callable[[Path], str]]] = {
     "make bench-etcd": (ETCD_API, lambda path: etcd_api_tables(read(path, EtcdApiResult))),
     "make bench-replicated": (REPLICATED, lambda path: replicated_table(read(path, ReplicatedResult))),
     "make bench-calls": (CALLS, lambda path: calls_table(read(path, CallsResult))),
+    "make bench-gateway": (GATEWAY, lambda path: costs_table(read(path, CallsResult))),
     "make bench-work": (WORK, lambda path: calls_table(read(path, CallsResult))),
     "make bench-million": (MILLION, lambda path: calls_table(read(path, CallsResult))),
     "make bench-wide": (WIDE, _of_figures),

@@ -25,7 +25,7 @@ from tests.support.process import Process, start_all, stop_all, wait_for
 
 _USER: Final = "nobody"
 """Runs the servers in place of root, whom PostgreSQL refuses."""
-_OPTIONS: Final[Mapping[str, Any]] = {"autocommit": True, "prepare_threshold": 0}
+OPTIONS: Final[Mapping[str, Any]] = {"autocommit": True, "prepare_threshold": 0}
 _AT_STANDBY: Final = r"options='-c default_transaction_isolation=repeatable\\ read'"
 """A standby refuses SERIALIZABLE."""
 _CONFLICTS: Final = psycopg.errors.SerializationFailure, psycopg.errors.DeadlockDetected
@@ -104,7 +104,7 @@ class PostgresDoor(NamedTuple):
 
     def connect(self, stack: ExitStack) -> Caller:
         """A caller that blocks."""
-        cursor = stack.enter_context(psycopg.connect(self.dsn, **_OPTIONS)).cursor()
+        cursor = stack.enter_context(psycopg.connect(self.dsn, **OPTIONS)).cursor()
 
         def call(method: str, *arguments: object) -> object:
             sql, answer = STATEMENTS[method]
@@ -130,7 +130,7 @@ class PostgresDoor(NamedTuple):
         return await asyncio.gather(*(self._connect_task(stack) for _ in range(load.tasks)))
 
     async def _connect_task(self, stack: AsyncExitStack) -> AsyncCaller:
-        connection = await psycopg.AsyncConnection.connect(self.dsn, **_OPTIONS)
+        connection = await psycopg.AsyncConnection.connect(self.dsn, **OPTIONS)
         cursor = (await stack.enter_async_context(connection)).cursor()
 
         async def call(method: str, *arguments: object) -> object:

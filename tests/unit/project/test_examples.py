@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import re
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
 from tests.ports import free_ports
+from tests.support.command import environment
 from tests.unit.project.running import file_said, said
 from tests.unit.project.sources import ROOT
 
@@ -62,3 +65,12 @@ def test_the_scheduler_does_each_job_once(tmp_path: Path) -> None:
 def test_the_carts_of_the_shop_survive_a_server(tmp_path: Path) -> None:
     """What one shop was told the others know when it is killed, and it knows what they were told when it is back."""
     assert file_said(EXAMPLES / "shop.py", tmp_path) == SHOP
+
+
+@pytest.mark.slow
+def test_the_gateway_passes_its_own_tests() -> None:
+    """With CI set, they cannot rewrite the files of the shapes."""
+    line = [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", "examples/gateway"]
+    done = subprocess.run(line, cwd=ROOT, env=environment({"CI": "true"}), capture_output=True, text=True, check=False)
+
+    assert done.returncode == 0, done.stdout + done.stderr

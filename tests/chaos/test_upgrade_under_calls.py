@@ -9,6 +9,7 @@ from storage.levels import LEVEL
 from tests.support.command import PROGRAM, environment
 from tests.support.process import Process
 from tests.support.releases import PREVIOUS, VERSIONS, level_of
+from tests.support.spenders import Spenders
 from tests.support.waiting import wait_until
 from transport.version import __version__
 
@@ -77,6 +78,15 @@ def callers(cluster, previous, tmp_path):
         yield callers
 
 
+@pytest.fixture
+def spenders(cluster, callers, tmp_path):
+    """A program with the new library compares counters, which the old servers know nothing of."""
+    with ExitStack() as stack:
+        spenders = Spenders(stack, tmp_path, cluster.addresses, 1)
+        spenders.wait_for_rounds()
+        yield spenders
+
+
 def restart(cluster, callers, server, program):
     assert server.stop() == 0
     wait_for_calls(callers)
@@ -86,14 +96,16 @@ def restart(cluster, callers, server, program):
     wait_for_calls(callers)
 
 
-def assert_is_upgraded(cluster, callers):
+def assert_is_upgraded(cluster, callers, spenders):
     for server in cluster.servers:
         server.wait_status("the level rises", lambda status: status["level"] == LEVEL)
     wait_for_calls(callers)
+    spenders.wait_for_rounds()
+    assert [call for call in spenders.stop_and_check() if call.error] == []
     cluster.leader().check_replicas_agree()
 
 
-def test_no_call_fails_while_three_servers_are_upgraded(cluster, previous, callers):
+def test_no_call_fails_while_three_servers_are_upgraded(cluster, previous, callers, spenders):
     leader = cluster.leader()
     second, last = (server for server in cluster.servers if server is not leader)
     restart(cluster, callers, leader, PROGRAM)
@@ -101,11 +113,11 @@ def test_no_call_fails_while_three_servers_are_upgraded(cluster, previous, calle
     # While the last old server is down, all running servers know the new level, but the level must not rise.
     restart(cluster, callers, last, previous)
     restart(cluster, callers, last, PROGRAM)
-    assert_is_upgraded(cluster, callers)
+    assert_is_upgraded(cluster, callers, spenders)
 
 
 @pytest.mark.long
-def test_no_call_fails_while_an_upgrade_is_held_rolled_back_and_made_for_good(cluster, previous, callers):
+def test_no_call_fails_while_an_upgrade_is_held_rolled_back_and_made_for_good(cluster, previous, callers, spenders):
     held = level_of(PREVIOUS)
     for program, version in (PROGRAM, __version__), (previous, VERSIONS[PREVIOUS]):
         for server in cluster.servers:
@@ -117,4 +129,4 @@ def test_no_call_fails_while_an_upgrade_is_held_rolled_back_and_made_for_good(cl
     for server in cluster.servers:
         del server.variables["QUORATE_MAX_LEVEL"]
         restart(cluster, callers, server, PROGRAM)
-    assert_is_upgraded(cluster, callers)
+    assert_is_upgraded(cluster, callers, spenders)

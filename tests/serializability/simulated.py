@@ -277,11 +277,18 @@ def _now() -> float:
     return asyncio.get_running_loop().time()
 
 
-def play(operations: Sequence[Operation], seeds: range, *, is_direct: bool = False, has_blocks: bool = False) -> None:
+def play(
+    operations: Sequence[Operation],
+    seeds: range,
+    *,
+    is_direct: bool = False,
+    has_blocks: bool = False,
+    level: int = LEVEL,
+) -> None:
     """Check a history of these operations for each seed."""
     for seed in seeds:
         print("seed", seed)
-        simulate(_play(operations, seed, _BlockCaller if has_blocks else Caller), seed, is_direct=is_direct)
+        simulate(_play(operations, seed, _BlockCaller if has_blocks else Caller, level), seed, is_direct=is_direct)
 
 
 def simulate(work: Coroutine[Any, Any, None], seed: int, *, is_direct: bool) -> None:
@@ -306,9 +313,9 @@ def simulate(work: Coroutine[Any, Any, None], seed: int, *, is_direct: bool) -> 
         loop.run(work)
 
 
-async def _play(operations: Sequence[Operation], seed: int, kind: type[Caller]) -> None:
+async def _play(operations: Sequence[Operation], seed: int, kind: type[Caller], level: int) -> None:
     """Five clients call, alone and in batches, and two of them consume. Some tasks are cancelled."""
-    rng, store, history = Random(seed), LoggedStore(LEVEL), list[Call]()
+    rng, store, history = Random(seed), LoggedStore(level), list[Call]()
     venues = [Venue.on(TimedClient(store, rng, 0.02, lag if seed % 2 else rng.choice([None, lag]))) for lag in LAGS]
     steady = Venue.on(TimedClient(store, rng, 0))
     async with AsyncExitStack() as stack:

@@ -1,4 +1,4 @@
-"""The checked program: transfers, bookings, logins and jobs, written once for a replicated class and for plain Python.
+"""The checked program: transfers, bookings, budgets, logins and jobs, for a replicated class and for plain Python.
 
 Each command appends its id and result to a journal.
 An append reads nothing, so it causes no conflict that could hide a violation.
@@ -12,10 +12,11 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 from contextvars import ContextVar
 from copy import deepcopy
 from dataclasses import dataclass
+from functools import total_ordering
 from typing import Any, Final, TypeAlias
 from uuid import uuid4
 
-from quorate import Counter, Duplicate, Queue, Replicated, Table, command, query, savepoint
+from quorate import Counter, Counters, Duplicate, Queue, Replicated, Table, command, query, savepoint
 from quorate.replicated.tables.indexes import IndexedTable
 
 CHOICES: Final = 4
@@ -52,6 +53,9 @@ class Venue(Replicated, name="venue"):
     benches: Table[str, int]
     guests: Table[str, int]
     sold: Counter
+    credit: Counter
+    visits: Counters[int] = Counters(ttl_s=86_400)
+    """No row expires during a test, because a comparison would not show the checker whether it has."""
     jobs: Queue[int]
     codes: Table[str, int]
     logins: Table[int, User] = Table(index=["plan"], expiring=True)
@@ -200,11 +204,53 @@ class _Unseen:
         pass
 
 
-class _PlainCounter:
-    value = 0
+@total_ordering
+@dataclass(eq=False)
+class _PlainCounter:  # noqa: PLW1641
+    rows: dict[int, int]
+    key: int
 
-    def add(self, amount: int) -> None:
-        self.value += amount
+    @property
+    def value(self) -> int:
+        return self.rows.get(self.key, 0)
+
+    def add(self, amount: int = 1) -> None:
+        self.reset(self.value + amount)
+
+    def reset(self, value: int = 0) -> None:
+        self.rows[self.key] = value
+
+    def __bool__(self) -> bool:
+        return self.value != 0
+
+    def __eq__(self, other: object) -> bool:
+        return self.value == other
+
+    def __lt__(self, other: float) -> bool:
+        return self.value < other
+
+
+class _PlainCounters:
+    def __init__(self) -> None:
+        self.rows: dict[int, int] = {}
+
+    def __getitem__(self, key: int) -> _PlainCounter:
+        return _PlainCounter(self.rows, key)
+
+    def __delitem__(self, key: int) -> None:
+        self.rows.pop(key, None)
+
+    def __contains__(self, key: int) -> bool:
+        return key in self.rows
+
+    def __len__(self) -> int:
+        return len(self.rows)
+
+    def range(self) -> Iterator[tuple[int, int]]:
+        return iter(sorted(self.rows.items()))
+
+    def clear(self) -> None:
+        self.rows.clear()
 
 
 class Model:
@@ -212,7 +258,7 @@ class Model:
 
     def __init__(self) -> None:
         self.accounts, self.off_duty, self.seats, self.benches, self.guests = (_PlainTable() for _ in range(5))
-        self.sold = _PlainCounter()
+        self.sold, self.credit, self.visits = _PlainCounters()[0], _PlainCounters()[0], _PlainCounters()
         self.jobs = deque[int]()
         self.codes, self.users, self.logins = _PlainTable(), _PlainUsers(), _PlainLogins()
         self.tasks = self.mails = _Unseen()
@@ -234,8 +280,9 @@ State: TypeAlias = Venue | Model
 
 def contents(state: State) -> str:
     """Everything except the journal, and what changes with time."""
-    tables = state.accounts, state.off_duty, state.seats, state.benches, state.guests, state.users
-    return repr(([list(table.range()) for table in tables], state.sold.value, list(state.jobs), state.annex.total()))
+    tables = state.accounts, state.off_duty, state.seats, state.benches, state.guests, state.users, state.visits
+    counts = state.sold.value, state.credit.value
+    return repr(([list(table.range()) for table in tables], counts, list(state.jobs), state.annex.total()))
 
 
 def transfer(state: State, source: int, target: int) -> object:
@@ -504,6 +551,95 @@ def buy_seat(state: State, seat: int, account: int) -> object:
     return done
 
 
+# --- counters that are compared ---------------------------------------------------------------------------------------
+
+
+def spend(state: State, cost: int, _: int) -> None:
+    """Take from a budget. A bound that is too low would overdraw it."""
+    if state.credit <= cost:
+        raise DeclinedError
+    state.credit.add(-1 - cost)
+
+
+def refill(state: State, ceiling: int, _: int) -> None:
+    """Add to the budget while it is low. This needs an upper bound."""
+    if state.credit > ceiling:
+        raise DeclinedError
+    state.credit.add(3)
+
+
+def donate(state: State, amount: int, other: int) -> object:
+    """Add without looking, and compare afterwards. The bounds must leave out what the call itself has added."""
+    state.credit.add(amount % 2 + 1)
+    return state.credit >= other + 2
+
+
+def spend_and_tell(state: State, cost: int, _: int) -> object:
+    """Read the counter exactly after comparing it."""
+    spend(state, cost, 0)
+    return state.credit.value
+
+
+def gauge(state: State, one: int, other: int) -> object:
+    """Compare in the other ways. As a command, it commits nothing but these outcomes."""
+    comparisons = [
+        lambda: state.credit == other,
+        lambda: state.credit != other,
+        lambda: other - 0.5 < state.credit < other + 2.5,
+        lambda: (bool(state.credit), bool(state.visits[other % 2])),
+    ]
+    outcome = comparisons[one]()
+    if state.credit < 0:  # This comes last, so that its wide bounds must not replace the narrow ones.
+        report_torn.get()("an overdrawn budget")
+    return outcome
+
+
+def visit(state: State, room: int, _: int) -> None:
+    """Enter a room with two places, whose counter may have no row."""
+    if state.visits[room % 2] >= 2:
+        raise DeclinedError
+    state.visits[room % 2].add()
+
+
+def leave(state: State, room: int, _: int) -> object:
+    """Leave a room, and remove its row if nobody else is in it."""
+    counter = state.visits[room % 2]
+    if counter <= 1:
+        del state.visits[room % 2]
+    else:
+        counter.add(-1)
+    return room % 2 in state.visits
+
+
+def clear_rooms(state: State, room: int, how: int) -> object:
+    """Replace or remove counters without reading them."""
+    if how:
+        state.visits[room % 2].reset(how - 1)
+    else:
+        state.visits.clear()
+    return len(state.visits)
+
+
+def pay_for_visit(state: State, room: int, cost: int) -> object:
+    """Pay, and undo that if the room is full. Only the comparisons in the undone block tell how far it has come."""
+    done = []
+    with suppress(DeclinedError), _savepoint(state):
+        spend(state, cost, 0)
+        done.append("paid")
+        visit(state, room, 0)
+        done.append("entered")
+    return done
+
+
+def audit_visits(state: State, *_: int) -> object:
+    """Read the keys, a `len` and a range that must agree."""
+    single = [(room, state.visits[room].value) for room in range(2) if room in state.visits]
+    count, rows = len(state.visits), list(state.visits.range())
+    if single != rows or count != len(rows) or any(not 0 <= visits <= 2 for _, visits in rows):
+        report_torn.get()(f"the visits {single}, a len of {count}, and the range {rows}")
+    return rows
+
+
 Operation: TypeAlias = Callable[[Any, int, int], object]
 
 ROWS: Final[list[Operation]] = [
@@ -515,7 +651,9 @@ INDEXES: Final[list[Operation]] = [register, change_plan, find_user, audit_users
 CONSUMERS: Final[list[Operation]] = [add_task, add_mail]
 """Their second argument is unique."""
 INSTANCES: Final[list[Operation]] = [deposit, audit_gold]
-EVERYTHING: Final = ROWS + MADE_UP_KEYS + EXPIRY + INDEXES + CONSUMERS + INSTANCES + [buy_seat]
+BUDGETS: Final[list[Operation]] = [spend, refill, donate, spend_and_tell, gauge]
+LIMITS: Final[list[Operation]] = [visit, leave, clear_rooms, pay_for_visit, audit_visits]
+EVERYTHING: Final = ROWS + MADE_UP_KEYS + EXPIRY + INDEXES + CONSUMERS + INSTANCES + BUDGETS + LIMITS + [buy_seat]
 WITHOUT_GOLD: Final = [operation for operation in EVERYTHING if operation not in (deposit, buy_seat)]
 """These leave the annex as it is, so the venue can go back in time without it."""
 READERS: Final = {
@@ -528,5 +666,7 @@ READERS: Final = {
     audit_users,
     audit_counts,
     audit_gold,
+    gauge,
+    audit_visits,
 }
 OPERATIONS: Final = {operation.__name__: operation for operation in [*EVERYTHING, work]}

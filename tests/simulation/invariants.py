@@ -43,6 +43,8 @@ class Invariant(StrEnum):
     """All keys of a batch get their values at one revision, or none does; who lists keys sees no state between."""
     UNIQUE = "a unique index stays unique"
     """No writer gives a row a value that another row has, although it knows nothing of the index."""
+    BOUNDS = "counters keep their bounds"
+    """A commit is applied if and only if each counter that it has compared is within its bounds."""
     LINEARIZABLE = "reads linearizable"
     """A read sees every write that was acknowledged, and what every read saw, before it began."""
     WATCHES = "watches tell everything"

@@ -12,10 +12,11 @@ import msgspec
 from attrs import define, field
 
 from actors.raft.core.configuration import Configuration
-from actors.raft.core.entries import configuration_of, is_configuration, time_of
+from actors.raft.core.entries import configuration_of, is_configuration, time_of, wall_of
 from storage.disk.log_table import Entry
 from storage.disk.raft_messages import SnapshotSave
 from storage.kv.messages.protocol import Answered, Changed, KvResult, Leased, Page, decode_result
+from tests.simulation.counter_book import CounterBook, is_of_counters
 from tests.simulation.etcd_book import EtcdBook, is_of_etcd
 from tests.simulation.invariants import Invariant, violated
 from tests.simulation.lease_book import LeaseBook
@@ -49,6 +50,7 @@ class Ledger:
     leases: LeaseBook = field(factory=LeaseBook)
     etcd: EtcdBook = field(factory=EtcdBook)
     users: UniqueBook = field(factory=UniqueBook)
+    counters: CounterBook = field(factory=CounterBook)
     states: dict[int, int] = field(factory=dict)
     """By index: a checksum of the state there, as far as somebody made a snapshot."""
     has_damage: bool = False
@@ -89,6 +91,8 @@ class Ledger:
                     violated(Invariant.EXACTLY_ONCE, f"{command!r} of entry {index} was applied with entry {before}")
                 if command.startswith(_OF_HOLDERS):
                     self._note_of_holder(command, decode_result(result))
+                elif is_of_counters(command):
+                    self.counters.note(command, result, wall_of(entry[0]))
                 else:
                     self._note_revision(command, result)
                 if command in self.rejected:

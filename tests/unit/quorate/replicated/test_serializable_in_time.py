@@ -1,4 +1,4 @@
-"""Expiry, indexes, consumers and instances are strictly serializable, and the checker misses no weakened safeguard."""
+"""Each kind of call is strictly serializable in virtual time, and the checker misses no weakened safeguard."""
 
 from __future__ import annotations
 
@@ -18,10 +18,21 @@ from quorate.replicated.queues import Queue
 from quorate.replicated.transactions.transaction import Transaction
 from storage.kv.state import claims, overdue
 from storage.kv.tables import commits
+from storage.levels import LEVEL, SERVED_LEVEL
 from tests.serializability import venue
 from tests.serializability.checker import AnomalyError
 from tests.serializability.simulated import IN_BURSTS, play
-from tests.serializability.venue import CONSUMERS, EVERYTHING, EXPIRY, INDEXES, INSTANCES, MADE_UP_KEYS, Operation
+from tests.serializability.venue import (
+    BUDGETS,
+    CONSUMERS,
+    EVERYTHING,
+    EXPIRY,
+    INDEXES,
+    INSTANCES,
+    LIMITS,
+    MADE_UP_KEYS,
+    Operation,
+)
 
 MONEY: list[Operation] = [venue.transfer, venue.audit_money]
 KINDS: dict[str, list[Operation]] = {
@@ -33,6 +44,8 @@ KINDS: dict[str, list[Operation]] = {
     "counts": [venue.join_plan, venue.audit_counts],
     "consumers": CONSUMERS + MONEY,
     "instances": INSTANCES,
+    "budgets": BUDGETS,
+    "limits": [*LIMITS, venue.refill],
 }
 
 
@@ -51,6 +64,14 @@ def test_direct_calls_are_strictly_serializable(seed: int, seeds: int) -> None:
 def test_blocks_are_strictly_serializable(seed: int, seeds: int) -> None:
     """Beside methods, whose reservations make them wait and catch up."""
     play(EVERYTHING, range(seed, seed + seeds), has_blocks=True)
+
+
+@pytest.mark.parametrize("seeds", [pytest.param(3, marks=pytest.mark.slow), pytest.param(50, marks=pytest.mark.long)])
+@pytest.mark.parametrize("level", [LEVEL, SERVED_LEVEL])
+@pytest.mark.parametrize("way", [{}, {"is_direct": True}, {"has_blocks": True}], ids=["batches", "direct", "blocks"])
+def test_compared_counters_are_strictly_serializable(way: dict[str, bool], level: int, seed: int, seeds: int) -> None:
+    """They stay close to their bounds. The lower level knows no bounds, so the calls read exactly there."""
+    play(BUDGETS + LIMITS, range(seed, seed + seeds), level=level, **way)
 
 
 @pytest.mark.long
@@ -100,6 +121,12 @@ MUTANTS = {
         "return commit.writes |",
         "return {k: v for k, v in commit.writes.items() if 'annex' not in k} |",
     ),
+    "a lower bound is not checked": Mutant("budgets", commits._broken_bounds, "low <= count <= high", "count <= high"),
+    "an upper bound is not checked": Mutant("limits", commits._broken_bounds, "low <= count <= high", "low <= count"),
+    "a lower bound is one too low": Mutant("budgets", Transaction.is_below, "max(low, limit)", "max(low, limit - 1)"),
+    "an upper bound is one too high": Mutant("limits", Transaction.is_below, "limit - 1", "limit"),
+    "a second comparison replaces the bounds": Mutant("budgets", Transaction.is_below, "max(low, limit)", "limit"),
+    "an exact read keeps the bounds": Mutant("budgets", Transaction._read, "self.bounds.pop(key, None)", "pass"),
     "a long call begins on the rows of its wait": Mutant(
         "long calls", Batch.attempt, " and not self.working_set.on_miss", ""
     ),

@@ -288,6 +288,9 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
             "unit/quorate/replicated/workers/test_consumers.py::test_the_manuals_timer_frees_unpaid_seats"
         ],
         "Run a job every day": [SCHEDULES],
+        "Feed another system": [
+            "unit/quorate/replicated/workers/test_feed_page.py::test_the_warehouse_gets_each_sale_once"
+        ],
         "Put the due time into the item": [
             "unit/quorate/replicated/workers/test_named_schedules.py::test_the_manuals_invoices_go_by_their_zone"
         ],

@@ -73,8 +73,9 @@ def _count_followers(
     # `pending.writes` has the writes of the whole commit. `job.guard.key` is the key of the consumer's claim on the
     # job, which the job's run deletes. So a write to that key shows that the job was committed.
     written = call.transaction.pending.writes if has_committed else ()
-    committed = [job.transaction for job in followers if job.guard and job.guard.key in written and job.runs > 0]
+    committed = [job for job in followers if job.guard and job.guard.key in written and job.runs > 0]
     share_s = took_s / (1 + len(committed))  # One consumer has handled all of these jobs in that time.
-    for run in committed:
-        counts.count(names, share_s, rows_read(run), len(run.writes), fetches=0, scope=scope)
+    for job in committed:
+        run, own_scope = job.transaction, getattr(job.method, "scope", scope)  # It may be of another instance.
+        counts.count(names, share_s, rows_read(run), len(run.writes), fetches=0, scope=own_scope)
     return share_s

@@ -24,6 +24,7 @@ The files are:
 - claim_sender.py: sends and retries those requests
 - renewals.py: keeps claims from running out
 - handlers.py: calls the program's handler
+- mixed_chains.py: one commit for a command's jobs of several instances
 - executors.py: runs a handler on a thread or a loop
 - handler_threads.py: the pool of those threads
 - django_connections.py: drops Django's dead and old connections around a job

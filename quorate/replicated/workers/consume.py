@@ -65,7 +65,8 @@ class consume(BackgroundTask):  # noqa: N801 - it is used like a function, as co
     handler: A function or a coroutine function, which gets each item at least once. You can also pass a `@command` of
         an object on the same client. A command takes effect exactly once, because it is committed together with the
         removal of the item.
-    concurrency: How many items this consumer handles at the same time.
+    concurrency: How many items this consumer handles at the same time. With the queue of a class and 4 or more, one
+        instance gets at most `concurrency - 1` of those, so that its slow jobs cannot hold up all others.
     attempts: After this many failed attempts, an item is dead-lettered. The queue's `failed` lists those items.
     retry_s: The pause after an item's first failure, in seconds. The pause doubles after each further failure, up to an
         hour.

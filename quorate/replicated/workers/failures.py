@@ -2,9 +2,9 @@
 
 When a handler raises, its consumer asks `RetryPolicy` for the job's *ending*, which tells the store what becomes of the
 item. Normally the failure uses up an attempt. The ending is then "retry", with a pause, or after the last attempt
-"set_aside", which dead-letters the item. An outage, a stop and the exception `Retry` cost nothing, and their ending is
-"give_back". A full store costs nothing either, but gets no ending here. The consumer *parks* that job, which keeps its
-claim for a while, and gives it back only afterwards.
+"set_aside", which dead-letters the item. An outage, a restore, a stop and the exception `Retry` cost nothing, and their
+ending is "give_back". A full store costs nothing either, but gets no ending here. The consumer *parks* that job, which
+keeps its claim for a while, and gives it back only afterwards.
 
 One kind of stop does cost an attempt. A web server *recycles* a worker after a number of requests, and a job that
 outlasts every worker would otherwise begin again without end. shutdown.py fails such a job with the text RECYCLED.
@@ -24,7 +24,8 @@ from math import ceil
 from traceback import format_exception_only
 from typing import Final
 
-from quorate.errors import LeaseLost, StoreFull
+from quorate.errors import Conflict, LeaseLost, StoreFull
+from quorate.replicated.calls.call import InstanceClosedError
 from quorate.replicated.queues import Retry
 from quorate.replicated.workers.claim_sender import log
 from quorate.replicated.workers.claims import Claims
@@ -47,10 +48,18 @@ class RetryPolicy:
     def __init__(self, claims: Claims, attempts: int, retry_s: float) -> None:
         self._claims, self._attempts, self._retry_s = claims, attempts, retry_s
 
-    def after_error(self, job: ClaimedJob, error: BaseException, *, is_stopping: bool) -> ClaimOutcome | None:
+    async def after_error(self, job: ClaimedJob, error: BaseException, *, is_stopping: bool) -> ClaimOutcome | None:
         """The ending of a job whose handler has raised; None if it has to wait for room in the store."""
         causes = causes_of(error)
         try:
+            if await self._has_met_restore(job, causes):
+                log.warning(
+                    "%s returns to the queue%s, because it has waited for an instance that is being restored or "
+                    "deleted. This does not count as a failed attempt",
+                    self._claims.label(job),
+                    unless_replaced(job),
+                )
+                return ClaimOutcome(job.claim, "give_back")
             # A timeout is excused if the job's commit may have gone through, or if an outage explains it.
             if job.state == "timed_out" and not (job.may_have_committed or self._claims.has_seen_outage()):
                 limit_s = job.deadline - job.began_at
@@ -77,6 +86,15 @@ class RetryPolicy:
             return self.failure(job, error)
         finally:
             drop_frames(error)  # The error has been dealt with, so free the handler's variables in its traceback.
+
+    async def _has_met_restore(self, job: ClaimedJob, causes: list[BaseException]) -> bool:
+        """Whether the job has run out of time because its own instance, or one that it has called, is closed."""
+        if any(isinstance(cause, InstanceClosedError) for cause in causes):
+            return True
+        # A time limit does not say what the handler waited for, and a restore's hold looks like a rival to a call.
+        has_waited = job.state == "timed_out" or any(isinstance(cause, Conflict | TimeoutError) for cause in causes)
+        has_waited = has_waited or any(map(is_transient, causes))
+        return has_waited and not self._claims.is_cut_off(job) and await self._claims.is_closed(job.queue)
 
     def failure(self, job: ClaimedJob, why: BaseException | str, *, stored: str = "") -> ClaimOutcome:
         """Count a failed attempt, log it, and return the ending: a retry after a pause, or else the dead letter.

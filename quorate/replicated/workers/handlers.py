@@ -1,10 +1,10 @@
 """`JobHandler`: calls the handler that a program has given to `consume`.
 
-There are two kinds of handlers, and the consumer (consumers.py) uses one method for each:
+There are two kinds of handlers, which the consumer (consumers.py) calls in different ways:
 
 - `call` is for a function or a coroutine function. The consumer ends the claim afterwards, so the job may run twice.
 - `commit` is for a `@command`. Its commit also ends the claim, so it takes effect exactly once. The calls for several
-  items are *chained*, which lets them share one commit.
+  items are *chained*, which lets them share one commit. `commit_mixed` does that for items of several instances.
 
 Either way, the handler runs in the context from `job.new_context()`, where its commands take effect only while the job
 still has its claim. The `executor` runs it on a thread or on a loop, and returns a pair of its value and its error.
@@ -19,16 +19,18 @@ from contextlib import suppress
 from functools import partial
 from math import inf
 from time import monotonic
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from msgspec.structs import replace
 
+from quorate.replicated.backends import ClusterBackend
 from quorate.replicated.calls.call import Invocation
 from quorate.replicated.methods import BoundMethod, BoundQuery, Command, Query, call_of, parts_of
 from quorate.replicated.transactions.transaction import PendingWrites, Transaction
 from quorate.replicated.workers.django_connections import await_as_request, call_as_request
 from quorate.replicated.workers.executors import HandlerExecutor, ThreadCall
-from quorate.replicated.workers.jobs import ClaimedJob
+from quorate.replicated.workers.jobs import ClaimedJob, Result
+from quorate.replicated.workers.mixed_chains import HELD_S, ChainTimes, MixedChain
 from quorate.replicated.workers.overdue import timed_runs
 from quorate.sync_client import AnyClient, SyncClient
 from quorate.watch import is_transient
@@ -36,8 +38,6 @@ from storage.kv.messages.claim_protocol import Claim
 from transport.client.errors import ClientError
 from transport.util.annotations import signature_of
 
-HELD_S: Final = 0.05
-"""A slow item may hold up the items that were claimed with it for so long. Then those are given back."""
 _REPEAT_S: Final = 0.1
 """The pause before a command is called again after an outage."""
 
@@ -146,40 +146,9 @@ class JobHandler:
         """
         # The ClientErrors that the method itself has raised. They fail the job, and say nothing about the commit.
         raised: list[BaseException] = []
-        # How long the method has run for each job, in all its runs together.
-        spent_s: dict[ClaimedJob, float] = {}
-
-        def run(job: ClaimedJob, invocation: Invocation[Any], transaction: Transaction) -> None:
-            """One run of the command for a job, which also ends that job's claim."""
-            if job is not jobs[0] and sum(spent_s.values()) > HELD_S:
-                return  # Writing nothing ends the chain here. Other consumers may be idle, and can take the rest.
-            began = monotonic()
-            # The whole chain runs under the first job's time limit. Note which item it has reached, so that if it hangs
-            # there, that item's retry finds the attempt that is still running.
-            timed_runs.move(jobs[0], job.item_id)
-            try:
-                invocation.run(transaction)
-            except ClientError as error:
-                raised.append(error)
-                raise
-            finally:
-                spent_s[job] = spent_s.get(job, 0) + monotonic() - began
-                self.command_s = sum(spent_s.values()) / len(spent_s)
-            # `guard.key` is the key under which the store keeps the claimed item, and the commit deletes it.
-            transaction.end_claim(job.guard.key, take_next if job is jobs[-1] else None)
-
-        def call_for(job: ClaimedJob) -> Invocation[Any]:
-            """The command's call for a job, as a program would make it, but with `run` around its method."""
-            invocation = call_of(*self._command_for(job), self._kwargs, job.item_json)
-            assert isinstance(invocation, Invocation)
-            return replace(invocation, run=partial(run, job, invocation))
-
         first = jobs[0]
-        command, _ = self._command_for(first)
-        backend, _ = parts_of(command)
-        call, context = call_for(first), first.new_context()
-        # Each further call brings its job's guard, so that it takes effect only while that job has its claim.
-        call.chained = [(call_for(job), job.guard) for job in jobs[1:]]
+        backend, _ = parts_of(self._command_for(first)[0])
+        call, context = self._chain(jobs, take_next, ChainTimes(), raised), first.new_context()
         while True:
             # The command runs where the program's own call of it would: on a thread, or on the loop of a Client.
             if isinstance(self._client, SyncClient):
@@ -200,6 +169,58 @@ class JobHandler:
             if not is_transient(error):
                 return error
             await asyncio.sleep(_REPEAT_S)
+
+    def mixed_chain(self, jobs: list[ClaimedJob], times: ChainTimes) -> MixedChain:
+        """The calls for items of several instances, which `commit_mixed` then tries once."""
+        # A consumer claims several items at once only from a cluster.
+        backends = [cast("ClusterBackend", parts_of(self._command_for(job)[0])[0]) for job in jobs]
+        return MixedChain(jobs, backends, self._chain(jobs, None, times, []))
+
+    async def commit_mixed(self, executor: HandlerExecutor, first: ClaimedJob, chain: MixedChain) -> Result:
+        """Run a chain where the program's own call of its command would run."""
+        if isinstance(self._client, SyncClient):
+            return await executor.on_thread(first, first.new_context(), chain.run)
+        return await executor.on_loop(first, first.new_context(), chain.run_async, is_cancellable=False)
+
+    def _chain(
+        self, jobs: list[ClaimedJob], take_next: Claim | None, times: ChainTimes, raised: list[BaseException]
+    ) -> Invocation[Any]:
+        """The command's call for the first job, with those for the others chained to it."""
+        spent_s = times.spent_s
+
+        def run(job: ClaimedJob, invocation: Invocation[Any], transaction: Transaction) -> None:
+            """One run of the command for a job, which also ends that job's claim."""
+            # Writing nothing ends the chain here. Other consumers may be idle, and can take the rest. A parked job has
+            # been given back already.
+            if job.state == "parked" or (job is not jobs[0] and sum(spent_s.values()) > HELD_S):
+                return
+            began = monotonic()
+            times.running = job, began
+            # The whole chain runs under the first job's time limit. Note which item it has reached, so that if it hangs
+            # there, that item's retry finds the attempt that is still running.
+            timed_runs.move(jobs[0], job.item_id)
+            try:
+                invocation.run(transaction)
+            except ClientError as error:
+                raised.append(error)
+                raise
+            finally:
+                times.running = None
+                spent_s[job] = spent_s.get(job, 0) + monotonic() - began
+                self.command_s = sum(spent_s.values()) / len(spent_s)
+            # `guard.key` is the key under which the store keeps the claimed item, and the commit deletes it.
+            transaction.end_claim(job.guard.key, take_next if job is jobs[-1] else None)
+
+        def call_for(job: ClaimedJob) -> Invocation[Any]:
+            """The command's call for a job, as a program would make it, but with `run` around its method."""
+            invocation = call_of(*self._command_for(job), self._kwargs, job.item_json)
+            assert isinstance(invocation, Invocation)
+            return replace(invocation, run=partial(run, job, invocation))
+
+        call = call_for(jobs[0])
+        # Each further call brings its job's guard, so that it takes effect only while that job has its claim.
+        call.chained = [(call_for(job), job.guard) for job in jobs[1:]]
+        return call
 
 
 def _check_function(function: Callable[..., object], *, takes_instance: bool) -> None:

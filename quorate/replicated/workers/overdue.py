@@ -115,6 +115,10 @@ class OverdueHandlers:
         """
         return max(0, sum(map(may_end, self._jobs)) - self._concurrency) if self._jobs else 0
 
+    def queues(self) -> set[str]:
+        """The queues of the overdue handlers that may take up slots."""
+        return {job.queue for job in self._jobs if may_end(job)}
+
     def is_full(self) -> bool:
         """Whether so many handlers hang that the consumer must take no items. This logs an error when that begins."""
         if not self._jobs:

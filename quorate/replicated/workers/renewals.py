@@ -163,7 +163,13 @@ class Renewer:
         """
         wait_until = min(job.renewed_at for job in renewal.jobs) + self._claims.ttl_s
         timeout_s = max(RESEND_MAX_S, wait_until - renewal.sent_at)
-        renewal.apply(await self._claims.sender.send(renewal.request, timeout_s))
+        try:
+            renewal.apply(await self._claims.sender.send(renewal.request, timeout_s))
+        except Conflict:
+            if not self._claims.queues.has_others:
+                raise
+            # The claims have gone with their instance, so their coroutines need not keep slots from other instances.
+            renewal.apply(Claimed(revision=0, items={}, lost=renewal.request.renewals, drained=[]))
 
     def _cancel_expired_tasks(self) -> None:
         """After a failed renewal, cancel the coroutines whose claims have run out by this process's clock."""

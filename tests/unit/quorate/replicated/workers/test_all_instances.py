@@ -22,7 +22,7 @@ from quorate import (
     query,
     query_instances,
 )
-from quorate.errors import Compacted
+from quorate.errors import Compacted, Conflict
 from quorate.memory import AsyncMemoryClient, memory_of
 from quorate.replicated.workers import ready_queues
 from quorate.replicated.workers.claims import Claims
@@ -110,7 +110,7 @@ def test_a_long_queue_starves_no_short_one_and_the_limit_holds_for_all(client, d
 
 
 def test_an_instance_keeps_its_turn_while_another_one_needs_several_commits(quorate_servers, desk_class, monkeypatch):
-    commit, committed = JobHandler.commit, []
+    commit, mixed_chain, committed = JobHandler.commit, JobHandler.mixed_chain, []
 
     async def commit_first(self, workers, jobs, take_next):
         committed.append(jobs[0].item)
@@ -118,7 +118,12 @@ def test_an_instance_keeps_its_turn_while_another_one_needs_several_commits(quor
         self.command_s = 0.001
         return result
 
+    def chain_all(self, jobs, times):
+        committed.extend(job.item for job in jobs)
+        return mixed_chain(self, jobs, times)
+
     monkeypatch.setattr(JobHandler, "commit", commit_first)
+    monkeypatch.setattr(JobHandler, "mixed_chain", chain_all)
     with SyncClient(*quorate_servers.addresses, timeout_s=30) as client:
         desk_class.on(client, "large").add([0] * 1_000)
         with consume(desk_class.timers, desk_class.fire, client=client):
@@ -223,10 +228,13 @@ async def test_a_stop_cannot_come_between_an_answer_and_the_task_that_has_asked(
     queues = Mock(has_others=True)
     claims, answers = Claims(Mock(), queues, 10), []
     queues.note_queue_state = lambda *_, **__: taking.cancel()
-    monkeypatch.setattr(claims, "send", AsyncMock(return_value=Claimed(1, {}, [], [])))
+    # The first answer says that one of the two instances is closed, so each gets a request of its own.
+    sent = AsyncMock(side_effect=[Conflict("closed"), Claimed(1, {}, [], []), Claimed(1, {}, [], [])])
+    monkeypatch.setattr(claims.sender, "send_until_answered", sent)
 
     async def take():
-        answers.append(await claims.exchange([], claims.new_tokens(1, "replicated/desk/a/timers/")))
+        tokens = [token for name in "ab" for token in claims.new_tokens(1, f"replicated/desk/{name}/timers/")]
+        answers.append(await claims.exchange([], tokens))
 
     await asyncio.wait([taking := asyncio.create_task(take())])
     assert answers == [[]]

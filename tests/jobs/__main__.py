@@ -1,4 +1,4 @@
-"""`make jobs`: a job service goes through rolling deploys, faults, restores of one instance, and a soak.
+"""`make jobs`: a job service goes through rolling deploys, faults, restores, jobs of many tenants, and a soak.
 
 This file has the stages. fleet.py runs their replicas, service.py is the application, and ticks.py judges its schedule.
 """
@@ -8,7 +8,7 @@ import shutil
 import tempfile
 import time
 from collections import Counter
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from itertools import cycle
 from multiprocessing import get_context
 from pathlib import Path
@@ -17,9 +17,9 @@ from signal import SIGKILL, SIGTERM, signal
 import click
 import psutil
 
-from quorate import StoreFull
+from quorate import StoreFull, query_instances, run_command
 from tests.jobs.fleet import Fleet
-from tests.jobs.service import ATTEMPTS, QUEUES
+from tests.jobs.service import ATTEMPTS, QUEUES, Relay
 from tests.support.instance_restores import InstanceRestore
 from tests.support.process import Process
 
@@ -30,6 +30,7 @@ SHORTEST_S = 0.001
 FULL_S = 15
 """The store stays full for longer than all attempts of a quick job take."""
 LARGE = "x" * 200_000
+TENANTS = 60
 WAIT_MAX_S = 2
 """Less than a job of the soak blocks or hangs."""
 USE_MAX = {"MiB": (200, 10), "threads": (60, 8), "files": (80, 8)}
@@ -139,6 +140,60 @@ def restores(fleet, **_):
     return f"{fenced} handlers lost their claims, and {len(undone)} jobs were undone"
 
 
+def tenants(fleet, **_):
+    """The timers of many tenants share commits, while workers die in those commits, and one tenant is restored.
+
+    Each step of a lineage has its effect exactly once. The restored tenant keeps its steps to itself, and the others
+    pass theirs around a ring.
+    """
+    fleet.start(["relaying", "relaying_too", "relaying_as_well"])
+    ring = [f"t{number}" for number in range(TENANTS)]
+    following = dict(zip(ring, [*ring[1:], ring[0]], strict=True)) | {"restored": "restored"}
+    instance = InstanceRestore(fleet.client, [one.address for one in fleet.replicas], fleet.folder, "relay/restored")
+    fleet.restarts_the_dead, order = True, fleet.folder / "record.kill"
+
+    def begin(relay):
+        for name, next_tenant in following.items():
+            Relay.on(relay, name).begin(name, next_tenant)
+
+    def until_chained(name):
+        before = len(fleet.notes[name])
+        fleet.until(f"{name} shares a commit", lambda: len(fleet.notes[name]) > before)
+
+    def kill_leader(_command):
+        next(one for one in fleet.replicas if one.status()["role"] == "leader").kill()
+
+    def outcomes():
+        return query_instances(Relay, fleet.client, Relay.outcome).values()
+
+    fleet.insist("the lineages begin", lambda: run_command(Relay.on(fleet.client, ring[0]), begin))
+    for fault in Process.kill, kill_leader:
+        until_chained("restored")
+        instance.back_up()
+        until_chained("restored")
+        instance.restore(fault)
+        for replica in fleet.replicas:
+            fleet.until(f"{replica.name} is ready", lambda one=replica: one.is_running and one.is_ready())
+        starts = len(fleet.notes[None])
+        order.touch()
+        fleet.until("a worker has died in a chain", lambda was=starts: not order.exists() and fleet.notes[None][was:])
+    until_chained("restored")
+    for name in following:
+        fleet.insist("the lineages are told to end", Relay.on(fleet.client, name).end)
+    with suppress(AssertionError):  # The lineages without an end say more.
+        fleet.until("all lineages end", lambda: sum(len(ends) for _, ends, _ in outcomes()) == len(following))
+
+    effects, ends, failed = Counter(), {}, 0
+    for own_effects, own_ends, own_failed in fleet.until("the effects are read", outcomes):
+        effects.update(dict(own_effects))
+        ends, failed = ends | own_ends, failed + own_failed
+    right = Counter((lineage, number) for lineage, last in ends.items() for number in range(last + 1))
+    fleet.expect(ends.keys() == following.keys(), f"these lineages were lost: {following.keys() - ends.keys()}")
+    fleet.expect(effects == right, f"these steps were doubled or lost: {[*effects - right, *right - effects][:5]}")
+    fleet.expect(not failed, f"{failed} steps were dead-lettered")
+    return f"{effects.total()} steps of {len(ends)} tenants, {sum(len(fleet.notes[one]) for one in ends)} in chains"
+
+
 def fill_store(fleet):
     def is_full():
         try:
@@ -191,7 +246,7 @@ def judge_use(fleet, unit, samples):
     return f"{early} then {late} {unit} (at most {max(samples)})"
 
 
-STAGES = {stage.__name__: stage for stage in (deploys, faults, restores, soak)}
+STAGES = {stage.__name__: stage for stage in (deploys, faults, restores, tenants, soak)}
 
 
 def leave(*_):

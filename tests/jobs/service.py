@@ -16,15 +16,18 @@ from dataclasses import dataclass
 from functools import partial
 
 from quorate import Queue, Replicated, Table, command, consume, hosted, query, schedule
+from quorate.replicated.workers.mixed_chains import MixedChain
 
 QUEUES = "first", "second"
 ATTEMPTS = 3
 IDLE_CONSUMERS = 500
 STREAM_WAIT_S = 10
 TICK_S = 10
+STEP_S = 0.5
 
 _has_begun = set()
 _streaming = threading.Lock()
+_chain = threading.local()
 
 
 @dataclass
@@ -62,6 +65,46 @@ class Jobs(Replicated, name="jobs"):
     @query
     def outcome(self) -> tuple[dict[int, int], dict[int, str]]:
         return dict(self.effects.items()), dict(self.aside.items())
+
+
+class Relay(Replicated, name="relay"):
+    """Each job is a step of a lineage, and appends the next step, either to its own tenant or to another."""
+
+    steps: Queue[tuple[str, int]]
+    effects: Table[tuple[str, int], int]
+    next_tenant: str = ""
+    is_ending: bool = False
+    ends: Table[str, int]
+
+    @command
+    def begin(self, lineage: str, next_tenant: str) -> None:
+        if not self.next_tenant:
+            self.next_tenant = next_tenant
+            self.add(lineage, 0)
+
+    @command
+    def end(self) -> None:
+        self.is_ending = True
+
+    @command
+    def add(self, lineage: str, number: int) -> None:
+        self.steps.append((lineage, number), delay_s=STEP_S)
+
+    @command
+    def step(self, step: tuple[str, int]) -> None:
+        if getattr(_chain, "length", 0) > 1:  # The checker can have the next process die in the midst of a chain.
+            with suppress(FileNotFoundError):
+                os.remove(f"{os.environ['JOBS_RECORD']}.kill")
+                os.kill(os.getpid(), signal.SIGKILL)
+        self.effects[step] = self.effects.get(step, 0) + 1
+        if self.is_ending:
+            self.ends[step[0]] = step[1]
+        else:
+            Relay.on(self, self.next_tenant).add(step[0], step[1] + 1)
+
+    @query
+    def outcome(self) -> tuple[list[tuple[tuple[str, int], int]], dict[str, int], int]:
+        return list(self.effects.items()), dict(self.ends), len(list(self.steps.failed()))
 
 
 class Ticks(Replicated, name="ticks"):
@@ -184,6 +227,29 @@ def on_a_loop(**options):
             await asyncio.to_thread(_streaming.acquire)
 
     asyncio.run(main())
+
+
+def relaying(**options):
+    """One consumer runs a command for all tenants. It notes the tenants of each commit that they have shared."""
+    run = MixedChain.run
+
+    def run_noted(chain):
+        _chain.length = len({job.queue for job in chain._jobs})
+        try:
+            run(chain)
+        finally:
+            _chain.length = 0
+        for tenant in (tenants := {job.queue.split("/")[2] for job in chain.committed()}):
+            if len(tenants) > 1:
+                note("chained", tenant)
+
+    MixedChain.run = run_noted
+    consume(Relay.steps, Relay.step, client=hosted().start(), concurrency=4, retry_s=0.1, **options).start()
+    serve()
+
+
+relaying_too = relaying_as_well = relaying
+"""A replica is named after its style."""
 
 
 def soaking(**options):

@@ -33,8 +33,7 @@ from hashlib import blake2b
 from typing import NamedTuple
 
 from commands.exports.row_check import FieldCheck
-from quorate.replicated.encoding.values import to_json
-from quorate.replicated.schema.default_values import COMPUTED
+from quorate.replicated.schema.default_values import COMPUTED, is_same
 from quorate.replicated.schema.diff import compare
 from quorate.replicated.schema.findings import Harm, SchemaFinding
 from quorate.replicated.schema.places import Place, declares, paired_places
@@ -231,7 +230,8 @@ def _of_default(version: SchemaVersion, before: Place, today: SchemaVersion, aft
     if was == COMPUTED:
         return
     if after.name in today.facts.defaults:
-        has_changed_default = to_json(today.facts.defaults[after.name]) != to_json(was)
+        now = today.facts.defaults[after.name]
+        has_changed_default = not is_same(was, now, has_records=after.has_records, is_dict=after.is_dict)
     else:
         # Today's default is not recorded as a value. It counts as changed if a factory has replaced the value.
         has_changed_default = after.name in today.facts.factories and before.name not in version.facts.factories

@@ -142,6 +142,7 @@ class Story:
 
     def step(self, number):
         program = self.live.program.copy()
+        program.accepted = []
         while self.rng.choice(CHANGES)(program, self.rng.choice(program.columns)) is None:
             pass
         new = Release(program, self.name)
@@ -150,6 +151,11 @@ class Story:
         reported, harmed = new.reported(self.live, self.folder / "shape.json"), harmed_keys(self.live, new, self.client)
         refusal = new.refusal(self.client)
         yield from self.judge(new, harmed, refusal, reported)
+        if refusal and refusal.count("\n- ") == refusal.count("a second service") and "is new" not in refusal:
+            program.accepted = re.findall(r'this, add accept=\["(.+?)"\]', refusal)  # It only removes a field.
+            new, shape_file = Release(program, self.name), new.shape_file
+            new.shape_file, refusal = shape_file, new.refusal(self.client)
+            yield self.show("REFUSED ALTHOUGH ACCEPTED", new, refusal) if refusal else "removed with accept="
         if "the field is gone" in refusal or (refusal and not harmed):
             return
         if refusal:
@@ -169,7 +175,7 @@ class Story:
         elif not refusal:
             yield "harmless and served"
         elif refusal.count("the field is gone") == len(ids):
-            yield "harmless, but asked whether it is a rename"
+            yield "harmless, but asked what became of a field"
         else:
             yield self.show("FALSELY REFUSED", new, refusal)
         if refusal and ids <= reported:

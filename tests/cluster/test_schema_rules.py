@@ -70,8 +70,18 @@ class Site:
         release = Release(self.load(row, **parts), self.client)
         if not release.refusal:
             release.do("app.runs.add()")
-            wait_until("the class is recorded", lambda: self.client.kv.get(f"replicated/~shape.{self.name}"))
+            digest = release.module.App._quorate_declared.files.digest.encode()
+            wait_until("the release is recorded", lambda: digest in self.recorded())
         return release
+
+    def recorded(self):
+        found = self.client.kv.get(f"replicated/~shape.{self.name}")
+        return found.value if found else b""
+
+    def remove(self, row="", **parts):
+        """Deploy a release that removes a field, and accepts that."""
+        (removal,) = self.deploy(row, **parts).ids
+        return self.deploy(row, options=f"accept=[{removal!r}]", **parts)
 
     def reported(self, *releases):
         """The ids that `check_shape` gives for the last of some releases."""
@@ -340,7 +350,7 @@ def test_an_accepted_removal_keeps_its_values_for_a_rollback(site):
 def test_a_migrated_field_can_take_the_old_name_with_stored_as(site, kind):
     releases = [site.deploy("price: int = 0").do("app.rows[1] = Row('Ann', 10)")]
     releases.append(site.deploy(f"price: int = 0\nprice_new: {kind} = 0").do("app.rows[1].price_new = 12"))
-    releases.append(site.deploy(f"price_new: {kind} = 0"))
+    releases.append(site.remove(f"price_new: {kind} = 0"))
     renamed = site.deploy(f"price: {kind} = 0", head="# an edit")
     assert {*renamed.ids} <= {*site.reported(*releases, renamed)}
     (advice,) = re.findall(r"if you renamed it, add (stored_as=.*?});", renamed.refusal)
@@ -354,7 +364,7 @@ def test_a_field_comes_back_empty_under_another_stored_name(site, where, read):
         return site.deploy(**{where: text}, **parts)
 
     deploy("body: str = ''").do(f"app.rows[1] = Row('Ann'); {read} = 'old'")
-    deploy("")
+    site.remove()
     deploy("age: int = 0")
     (advice,) = re.findall(r"add (stored_as=.*?})", deploy("age: int = 0; body: str = ''").refusal)
     assert deploy("age: int = 0; body: str = ''", options=advice).ask(read) == ""
@@ -369,14 +379,15 @@ def test_a_field_comes_back_once_its_values_are_erased(site):
 
 def test_the_last_change_can_be_reverted_in_edited_files(site):
     site.deploy("phone: str = ''").do("app.rows[1] = Row('Ann', '555')")
-    site.deploy()
+    site.remove()
     assert site.deploy("phone: str = ''", head="# an edit").ask("app.rows[1].phone") == "555"
 
 
 def test_a_renamed_class_does_not_keep_its_old_fields_in_use(site):
     site.deploy("phone: str = ''", cls="Old").do("app.rows[1] = Row('Ann', '555')")
-    for row in "phone: str = ''", "", "age: int = 0":
-        site.deploy(row)
+    site.deploy("phone: str = ''")
+    site.remove()
+    site.deploy("age: int = 0")
     assert "a removed field has left values" in site.deploy("age: int = 0\nphone: str = ''").refusal
 
 
@@ -389,7 +400,7 @@ def stored(site, key=1):
 def test_a_new_record_inherits_the_fields_of_a_newer_release_but_no_removed_one(site, kind, before):
     note = "note: NotRequired[str]" if kind == "typed dict" else "note: str = ''"
     site.deploy("phone: str", kind=kind).do("for key in 1, 2: app.rows[key] = Row(name='Ann', phone='555')")
-    site.deploy(kind=kind).do(f"{before}app.rows[1] = Row(name='')")
+    site.remove(kind=kind).do(f"{before}app.rows[1] = Row(name='')")
     assert b"555" not in stored(site)
     site.deploy(note, kind=kind).do("app.rows[1] = Row(name='Ann', note='kept')")
     site.deploy(kind=kind).do(f"{before}app.rows[1] = Row(name='')").do("app.rows[3] = app.rows.pop(2)")
@@ -399,13 +410,14 @@ def test_a_new_record_inherits_the_fields_of_a_newer_release_but_no_removed_one(
 
 def test_a_new_array_inherits_no_removed_position(site):
     site.deploy("phone: str", kind="array struct").do("app.rows[1] = Row('Ann', '555')")
-    site.deploy(kind="array struct").do("app.rows[1] = Row('')")
+    site.remove(kind="array struct").do("app.rows[1] = Row('')")
     assert stored(site) == b'[""]'
 
 
 def test_a_nested_record_and_a_copy_inherit_no_removed_field(site):
     def deploy(fields):
-        return site.deploy("homes: list[Home]", head=f"@dataclass\nclass Home:\n    city: str\n    {fields}")
+        start = site.deploy if fields else site.remove
+        return start("homes: list[Home]", head=f"@dataclass\nclass Home:\n    city: str\n    {fields}")
 
     deploy("phone: str").do("for key in 1, 2: app.rows[key] = Row('Ann', [Home('Rome', '555'), Home('Oslo', '555')])")
     deploy("").do("app.rows[1].homes[:] = Home(''), Home(''); app.rows[2].homes[0] = replace(app.rows[2].homes[0])")
@@ -416,6 +428,48 @@ def test_a_script_removes_no_field_by_leaving_it_out(site):
     site.deploy("phone: str = ''").do("app.rows[1] = Row('Ann', '555')")
     site.deploy(cls="Script").do("app.rows[1] = Row('Bo')")
     assert b"555" in stored(site)
+
+
+@pytest.mark.parametrize("where", ["row", "own"])
+def test_a_removal_needs_a_word_although_nothing_is_stored(site, where):
+    first, second = site.deploy(**{where: "phone: str = ''"}), site.deploy()
+    assert re.search("another name in Python.*accept this.*dropped=", second.refusal)
+    assert second.ids == site.reported(first, second)
+    (advice,) = re.findall(r"add (dropped=\[.*?\])", second.refusal)
+    assert not site.deploy(options=advice).refusal
+
+
+def test_a_second_service_is_refused_until_its_class_has_another_name(site):
+    site.deploy("phone: str = ''").do("app.rows[1] = Row('Ann', '555')")
+    assert "second service" in site.deploy().refusal
+    site.deploy(cls="Mailing").do("app.rows[1] = replace(app.rows[1], name='Anna')")
+    assert site.deploy("phone: str = ''\nage: int = 0").ask("app.rows[1].phone") == "555"
+
+
+def test_a_field_is_not_replaced_silently_under_another_name_of_the_class(site):
+    with_ann(site, "cents: int = 0\nnote: str = ''")
+    renamed = site.deploy("balance: Decimal = Decimal(0)", cls="Bank")
+    assert {found.partition(":")[0] for found in renamed.ids} == {"rows.cents", "rows.note"}
+    site.deploy("balance: Decimal = Decimal(0)", cls="Bank", options=f"accept={renamed.ids}").do(
+        "app.rows[1].name = ''"
+    )
+    assert b"cents" in stored(site)
+
+
+def test_a_revert_keeps_the_newer_fields_as_a_rollback_does(site):
+    site.deploy()
+    site.deploy("note: str = ''").do("app.rows[1] = Row('Ann', 'kept')")
+    for edit in "# the revert", "# the release after it":
+        site.deploy(head=edit).do(f"app.rows[1] = Row({edit!r})")
+    assert site.deploy("note: str = ''", head="# once more").ask("app.rows[1].note") == "kept"
+
+
+def test_only_the_very_next_release_is_a_revert(site):
+    site.deploy()
+    for edit in "", "# an edit":
+        site.deploy("note: str = ''", head=edit)
+    assert "the field is gone" in site.deploy(head="# too late").refusal
+    assert not site.deploy().refusal  # A rollback may go back any number of releases.
 
 
 # --- 4. defaults ------------------------------------------------------------------------------------------------------
@@ -507,6 +561,21 @@ def test_a_factory_whose_decorator_supplies_its_argument_is_compared_by_its_valu
     releases += [site.deploy(line, head=f"{INJECTED}# {n}") for n in range(2)]
     assert [release.refusal for release in releases] == [""] * 4
     assert not site.reported(*releases)
+
+
+@pytest.mark.parametrize(
+    "first", ["", "id: UUID = field(default_factory=uuid4)", "at: datetime = field(default_factory=datetime.now)"]
+)
+@pytest.mark.parametrize("own", ["settings: Settings = Settings()", "settings: list[Settings] = [Settings()]"])
+def test_the_record_in_an_unassigned_field_may_gain_a_field_but_not_change_one(site, own, first):
+    def deploy(theme, more=""):
+        head = f"@dataclass\nclass Settings:\n  {first}\n  theme: str = {theme!r}\n  {more}"
+        return site.deploy(own=own, head=head)
+
+    releases = deploy("light"), deploy("light", "beta: bool = False")
+    assert not releases[1].refusal
+    assert not site.reported(*releases)
+    assert "its default" in deploy("dark", "beta: bool = False").refusal
 
 
 def test_another_spelling_of_a_default_is_no_change(site):
@@ -683,7 +752,7 @@ def test_a_unique_field_can_go_once_its_index_is_dropped(site, is_empty):
     assert {*second.ids} <= {*site.reported(first, second)}
     site.deploy("slug: str = ''")
     site.run(*re.findall("`quorate (.+?)`", second.refusal)[0].split())
-    site.deploy().do("app.rows[2] = Row('Bo')").do("app.rows[3] = Row('Cy')")
+    site.remove().do("app.rows[2] = Row('Bo')").do("app.rows[3] = Row('Cy')")
 
 
 def test_a_unique_index_on_an_empty_table_holds_after_a_rollback(site):
@@ -699,7 +768,7 @@ def test_a_unique_index_on_an_empty_table_holds_after_a_rollback(site):
 
 def test_a_report_that_has_never_written_may_lag_behind_and_have_validators_of_its_own(site):
     site.deploy("phone: str = ''").do("app.rows[1] = Row('Ann', '555')")
-    site.deploy()
+    site.remove()
     report = Release(site.load(f"phone: str = ''\n{LOWER}", cls="Report"), site.client)
     assert report.ask("app.rows[1].phone") == "555"
 

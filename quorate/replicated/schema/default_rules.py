@@ -78,14 +78,10 @@ def _compare_factories(release: NewRelease, old: Place, new: Place, lacks: RowPr
 
 def _default_finding(release: NewRelease, before: Any, place: Place) -> SchemaFinding | None:
     """Return the finding if a default is no longer the recorded value `before`. This may call its factory."""
-    assert place.type, "the class has the field"
-    defaults, has_records = release.declared.defaults, any(place.type.record_names())
-    # `is_still` overlooks a field that a record in the default has gained or lost. `is_dict` says that the default
-    # is itself no record, so that its own keys do count.
-    is_dict = all(option.kind != "record" for option in place.type.options())
+    defaults = release.declared.defaults
     # 0.11.0 sorted some lists before it recorded them, so their order does not count.
     is_sorted = release.is_last_of_old_quorate
-    if defaults.is_still(place.name, before, has_records=has_records, is_sorted=is_sorted, is_dict=is_dict):
+    if defaults.is_still(place.name, before, has_records=place.has_records, is_sorted=is_sorted, is_dict=place.is_dict):
         return None
     return _new_default(release, before, defaults.value(place.name), place)
 

@@ -74,6 +74,8 @@ def is_same(old: Any, new: Any, *, has_records: bool, is_dict: bool = False) -> 
         pairs = [(old[key], new[other]) for key in old for other in new if is_same(key, other, has_records=False)]
         has_same_keys = len(pairs) == len(old) == len(new)
         may_be_record = has_records and not is_dict
+        # A record's field that its factory fills from the clock or by chance differs at each start.
+        pairs = [pair for pair in pairs if COMPUTED not in pair or None in pair]
         return (may_be_record or has_same_keys) and all(is_same(*pair, has_records=has_records) for pair in pairs)
     if isinstance(old, list) and isinstance(new, list) and len(old) == len(new):
         return all(is_same(*pair, has_records=has_records) for pair in zip(old, new, strict=True))

@@ -86,7 +86,8 @@ class Defaults:
             elif factory is None and self._is_made_at_start(default):
                 self.known[place], self._made_at_start[place] = COMPUTED, self._tree_of(default)
             elif factory is None:
-                self.known[place] = self._tree_of(default)
+                tree = self._tree_of(default)
+                self.known[place] = self._without_generated(tree) if any(map(is_record, nested(default))) else tree
             elif factory in (*SCALARS, *COLLECTIONS):
                 self.known[place] = self._tree_of(factory())
             else:
@@ -222,6 +223,17 @@ class Defaults:
             return [self._with_stored_names(inner.get(position), item) for position, item in enumerate(tree)]
         names = self._stored_names.get(type(value), {})
         return {names.get(name, name): self._with_stored_names(inner[name], item) for name, item in tree.items()}
+
+    def _without_generated(self, tree: Any) -> Any:
+        """Put COMPUTED into each field of a default such as `Settings()` that has got a random UUID or the time."""
+        if isinstance(tree, list):
+            return [*map(self._without_generated, tree)]
+        if not isinstance(tree, dict):
+            return tree
+        return {
+            name: COMPUTED if self._is_made_at_start(item) else self._without_generated(item)
+            for name, item in tree.items()
+        }
 
     def _is_made_at_start(self, default: Any) -> bool:
         """Whether a default without a factory looks as if it was computed at the import, like `datetime.now()`."""

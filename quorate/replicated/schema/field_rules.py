@@ -1,9 +1,9 @@
-"""The rules for fields that come and go: one that seems to replace another, and one that returns after its removal.
+"""The rules for fields that come and go: one that is gone, and one that returns after its removal.
 
 A removed field's values stay in the rows, under its name. So after `User(name, phone)`:
 
-- `User(name, mobile)` would hide all numbers if that is meant as a rename (`replaced_field_risks`).
-- `User(name)` passes, but a later `User(name, phone)` would read the old numbers again (`returning_field_risks`).
+- `User(name, mobile)` would hide all numbers if that is meant as a rename (`gone_field_risks`).
+- Once `User(name)` is accepted, a later `User(name, phone)` would read the old numbers (`returning_field_risks`).
 
 `release.last` is the release that the class is compared with. `old` and `new` are one field as that release and the
 class see it, and the `type` is None on the side that lacks it. Its `path`, such as "users.phone", begins with the
@@ -16,8 +16,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from functools import partial
+from typing import Final
 
 from quorate.replicated.encoding.shapes import RecordShape
+from quorate.replicated.schema.diff import compare
 from quorate.replicated.schema.findings import IF_REMOVED, Harm, SchemaFinding
 from quorate.replicated.schema.new_release import NewRelease
 from quorate.replicated.schema.places import Place, declares
@@ -25,29 +27,32 @@ from quorate.replicated.schema.read_check import likely_new_name
 from quorate.replicated.schema.risks import SchemaRisk
 from quorate.replicated.schema.row_predicates import any_row
 
+_IF_SECOND_SERVICE: Final = "if this is a second service, give its class another name in Python"
 
-def replaced_field_risks(release: NewRelease) -> Iterator[SchemaRisk]:
-    """`User(name, phone)` becomes `User(name, mobile)`.
 
-    If that is a rename, the numbers would vanish. We cannot know, so the user has to say it with `stored_as=`,
-    `dropped=` or `accept=`. A field that is only removed passes. This risk needs no row to confirm it, because the
-    last release is still running, and can write such a row after we have looked.
+def gone_field_risks(release: NewRelease) -> Iterator[SchemaRisk]:
+    """`User(name, phone)` becomes `User(name, mobile)` or `User(name)`.
+
+    That may be a rename, a removal, or a second service that does not need the field. We cannot know, so the user has
+    to say it. These risks need no row to confirm them, because the last release is still running, and can write such a
+    row after we have looked.
     """
-    all_added = release.added_fields()
-    gone = [(old, new) for old, new in release.places if not new.type]
-    for old, new in gone:
+    all_added, replaced = release.added_fields(), set[str]()
+    for old, new in release.places:
         # Only a new field in the same table can replace it. `table` is `field`, but "" for the class's own fields.
         added = [place for place in all_added if place.table == new.table]
-        if not added or _is_dropped(release, new):
-            continue
-        new_name = likely_new_name(old.key, RecordShape(old.siblings), RecordShape(new.siblings))
-        # A class with another name in Python may be another program, which simply has other fields. For such a
-        # class, we suspect a rename only if some new field is similar, and there are enough new fields for all that
-        # are gone.
-        gone_count = sum(other.table == new.table for _, other in gone)
-        looks_renamed = new_name and len(added) >= gone_count
-        if release.is_same_class or looks_renamed:
+        if not new.type and added and not _is_dropped(release, new):
+            replaced.add(new.path)
+            new_name = likely_new_name(old.key, RecordShape(old.siblings), RecordShape(new.siblings))
             yield SchemaRisk(_replacement(release, new, new_name, added), new.field, is_certain=True)
+    if release.last.program != release.own.program:
+        return  # Another program may declare only a part of the class, and removes nothing by that.
+    for finding in compare(release.last.shape, release.shape):
+        if finding.is_removal and finding.path not in replaced:
+            advice = f"{_IF_SECOND_SERVICE}; {finding.advice}"
+            if finding.harm is Harm.HIDES:
+                advice += f'; once no release with the field can run, you may add dropped=["{finding.path}"] instead'
+            yield SchemaRisk(finding._replace(advice=advice), finding.path.partition(".")[0], is_certain=True)
 
 
 def _is_dropped(release: NewRelease, place: Place) -> bool:
@@ -68,6 +73,8 @@ def _replacement(release: NewRelease, gone: Place, new_name: str | None, added: 
     if new_name:
         new_path = gone.path.removesuffix(gone.key) + new_name
         advice = f'if you renamed it, add stored_as={{"{new_path}": "{gone.key}"}}; {IF_REMOVED}'
+    if release.last.program == release.own.program:
+        advice = f"{_IF_SECOND_SERVICE}; {advice}"
     # 0.11.0 named only the fields that had never existed, and the id that it made from that text must still work.
     never_seen = [place for place in added if not _has_existed(release, place)]
     return SchemaFinding(gone.path, Harm.HIDES, change(added), advice, former_change=change(never_seen))

@@ -14,7 +14,7 @@ from __future__ import annotations
 from quorate.replicated.encoding.shapes import Shape
 from quorate.replicated.schema.class_schema import ClassSchema
 from quorate.replicated.schema.places import Place, declares, paired_places
-from quorate.replicated.schema.registration import is_unchanged_since
+from quorate.replicated.schema.registration import same_release
 from quorate.replicated.schema.registry import Registry, SchemaVersion
 from quorate.replicated.schema.row_predicates import RowPredicates
 
@@ -27,14 +27,10 @@ class NewRelease:
         self.own = declared.entry
         """The class, described as an entry. An entry's `facts` have its defaults and the members of its enums."""
         self.shape = declared.shape()
-        releases = registry.releases_of(self.own)[:2]
-        # The class may equal the last release. It may also equal the one before, as after `git revert`, and is then a
-        # rollback with edited files. In both cases we compare it with that release, so that taking a change back is
-        # no new change.
-        same = next((entry for entry in releases if is_unchanged_since(declared, entry)), None)
+        # Taking the last change back is no new change, so a revert is compared with the release that it returns to.
+        same = same_release(declared, registry)
         self.has_same_fields = same is not None
-        """Whether one of the last two releases has the same fields, indexes and defaults, so that only code was
-        edited."""
+        """Whether `last` has the same fields, indexes and defaults, so that only code was edited."""
         self.last = same or registry.last_release(self.own)
         """The release that the class is compared with."""
         self.is_same_class = self.last.by == self.own.by

@@ -43,6 +43,18 @@ class Place(NamedTuple):
         return self.siblings.get(self.key)
 
     @property
+    def has_records(self) -> bool:
+        """Whether its value is a record, or holds any."""
+        return any(self.siblings[self.key].record_names())
+
+    @property
+    def is_dict(self) -> bool:
+        """Whether an object in its JSON is surely no record, at the outermost level."""
+        kind = self.siblings[self.key]
+        # A field of the class wraps the type of its value.
+        return all(option.kind != "record" for option in (kind if self.record else kind.of[-1]).options())
+
+    @property
     def field(self) -> str:
         """The first step of the path, which is a field of the class: "users" for "users.home.city"."""
         return self.path.partition(".")[0]

@@ -7,9 +7,10 @@ fields and defaults share an entry. An entry's `codes` are the digests of their 
     start                        entries                     why
     the first release            A (turn 1)                  It gets a new entry.
     a restart                    A (turn 1)                  `served_as` finds its digest in A.
-    only a method is edited      A (turn 1)                  It `is_unchanged_since` A, which gains its digest.
+    only a method is edited      A (turn 1)                  `same_release` finds A, which gains its digest.
     a field is added             A (turn 1), B (turn 2)      It gets a new entry.
     a rollback to the first      A (turn 3), B (turn 2)      `served_as` finds A, which gets the next turn.
+    or a revert in edited files  A (turn 3), B (turn 2)      `same_release` finds A, so this is a rollback too.
 
 `_entry_in` makes that choice, `added_to` applies it to the list's JSON, and `register` writes the result to the store.
 An entry also lists the fields that have been removed so far, which `note_removed_fields` passes on to the codecs.
@@ -58,9 +59,15 @@ def served_as(declared: ClassSchema, registry: Registry) -> SchemaVersion | None
     return next((entry for entry in similar if not entry.reads and _has_defaults_of(declared, entry)), None)
 
 
-def is_unchanged_since(declared: ClassSchema, entry: SchemaVersion) -> bool:
-    """Whether the class has the fields and the defaults of an entry. Its files may have been edited."""
-    return entry.looks_like(declared.entry) and _has_defaults_of(declared, entry)
+def same_release(declared: ClassSchema, registry: Registry) -> SchemaVersion | None:
+    """Return the last release's entry if the class has its fields and defaults, or the one before it for a revert.
+
+    Only the very next release can be a revert. After that, rows depend on the change like on any other.
+    """
+    releases = registry.releases_of(declared.entry)[:2]
+    if releases and len(releases[0].codes) > 1:
+        del releases[1:]
+    return next((one for one in releases if one.looks_like(declared.entry) and _has_defaults_of(declared, one)), None)
 
 
 def _has_defaults_of(declared: ClassSchema, entry: SchemaVersion) -> bool:
@@ -111,11 +118,9 @@ def _entry_in(declared: ClassSchema, registry: Registry, *, is_starting: bool) -
     is_starting: whether the class now begins to serve, and so becomes the last release. An old process that is
         still running during a deploy must not look like a rollback.
     """
-    own, releases = declared.entry, registry.releases_of(declared.entry)  # The program's last release comes first.
+    own = declared.entry
     next_turn = 1 + max((entry.turn for entry in registry.entries), default=0)
-    old = served_as(declared, registry)
-    if old is None and releases and is_unchanged_since(declared, releases[0]):
-        old = releases[0]
+    old = served_as(declared, registry) or same_release(declared, registry)
     if old is None:
         reads = replace(own.facts, defaults=declared.defaults.recorded())
         new = replace(own, reads=reads, turn=next_turn, removed=_removed_since(declared, registry))

@@ -35,9 +35,8 @@ def type_risks(release: NewRelease) -> Iterator[SchemaRisk]:
         findings += [finding for finding in of_other if not declares(release.last.shape, finding.path)]
     for finding in findings:
         field = finding.path.partition(".")[0]
-        # Two kinds of findings do not refuse a deploy. One only breaks a rollback, and is left to `check_shape`.
-        # The other is a removed field, because its values stay in the rows. But if the record forbids unknown
-        # fields, a removal has the harm UNREADABLE, and so it does count.
+        # A finding that only breaks a rollback is left to `check_shape`, and a removed field to field_rules.py. But if
+        # the record forbids unknown fields, a removal has the harm UNREADABLE, and so it counts in any program.
         if finding.harm is Harm.ROLLBACK or (finding.is_removal and finding.harm is Harm.HIDES):
             continue
         yield SchemaRisk(finding, field, _predicate_for(release, finding))

@@ -118,3 +118,11 @@ def test_a_value_that_has_become_unique_must_not_repeat(second, count):
     for number, row in enumerate([b'{"name":"a"}', b'{"name":null}', b'{"name":null}', second]):
         check.add(f"{KEY}{number}", key_path_of(KEY), row)
     assert len(check.findings) == count
+
+
+def test_the_record_in_a_default_may_have_gained_a_field():
+    def home(*fields):
+        record = make_dataclass("Home", [("city", str, "Rome"), *fields], frozen=True)
+        return [NAME, ("home", record, record())]
+
+    assert not findings(b'{"name":"a"}', home(), home(("zip", str, "")))

@@ -93,6 +93,7 @@ class Program:
         self.rng, self.kind, self.is_nested, self.names = rng, kind, rng.random() < 0.3, iter(range(999))
         self.columns = [self.new_column() for _ in range(rng.randint(2, 4))]
         self.key = "int"
+        self.accepted = []
         self.free_names = ()
         """The names that its earlier releases have used."""
 
@@ -119,7 +120,8 @@ class Program:
         if rules and self.kind in HOOKS:
             lines += [f"    {HOOKS[self.kind]}", *rules]
         indexes = [one.name for one in self.columns if one.is_indexed]
-        lines += ["@dataclass\nclass Outer:\n    inner: list[Account]", f'class Bank(Base, name="{name}"):']
+        lines += ["@dataclass\nclass Outer:\n    inner: list[Account]"]
+        lines += [f'class Bank(Base, name="{name}", accept={self.accepted}):']
         lines += [f"    rows: Table[{self.key}, {'Outer' if self.is_nested else 'Account'}] = Table(index={indexes})"]
         self.source = "\n".join(lines)
         return release(kind=self.kind, source=self.source)

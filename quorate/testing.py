@@ -186,8 +186,8 @@ def check_shape(cls: type[Replicated], path: str | os.PathLike[str], *, accept: 
     """Fail a test if a change to a class would harm the data that is already stored.
 
     Call it from a test, as in `check_shape(Desk, "desk.shape.json")`, and commit the file that the first run writes.
-    The file records the types of the class, and sample rows from each version. The class must still read those rows as
-    it did before. If a change is harmful, the AssertionError names each affected field, the harm, and what you can do
+    The file records the types of the class, and sample rows from each version, on which the test runs the checks of
+    a deploy. If a change is harmful, the AssertionError names each affected field, the harm, and what you can do
     about it.
 
     A harmless or accepted change updates the file. If the environment variable CI is set, the file is never written,

@@ -37,7 +37,7 @@ class SchemaFinding(NamedTuple):
     """One harm of one change.
 
     A user allows it by writing its `id`, such as "users.age:3fa9c1", into `accept=`. The id has the path and a hash of
-    `harm` and `change`. Programs keep those ids, so the last three fields keep an id apart from its message.
+    `harm` and `change`. Programs keep those ids, so the last two fields keep an id apart from its message.
     """
 
     path: str
@@ -53,11 +53,7 @@ class SchemaFinding(NamedTuple):
     """Whether it is about a changed default, so that `PATH:varies` accepts it too."""
     is_of_table: bool = False
     """Whether it blames a whole field of the class, such as "users", because its validators have changed or its index
-    misses rows. A deploy does not find out which field of the rows is affected. `check_shape` learns that from its
-    samples, so it shows their findings instead, and gives them this one's id."""
-    accepted_as: str = ""
-    """The id to show in place of this finding's own. `check_shape` sets it to the id that a deploy gives the same harm,
-    so that one entry in `accept=` serves both."""
+    misses rows. Only a row can bear that out, also in `check_shape`."""
     shown_as: str = ""
     """What the message says in place of `change`."""
     former_change: str = ""
@@ -69,7 +65,7 @@ class SchemaFinding(NamedTuple):
     @property
     def id(self) -> str:
         """The text for `accept=` that allows this finding, and no other change of the same field."""
-        return self.accepted_as or self._id_of(self.change)
+        return self._id_of(self.change)
 
     def is_among(self, accepted: Collection[str]) -> bool:
         """Whether `accepted` has the finding's id or its former id, or for a default `PATH:varies`."""

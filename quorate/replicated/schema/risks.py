@@ -7,7 +7,7 @@ and the finding counts only once a row *confirms* it. A change therefore passes 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from enum import Enum, auto
 from typing import NamedTuple
 
@@ -38,6 +38,8 @@ class SchemaRisk(NamedTuple):
     """Gives the real finding once a row has shown that a default factory matters, or None if that does no harm."""
     is_certain: bool = False
     """Whether the finding counts without any confirmation."""
+    fields_in: Callable[[bytes], list[str]] | None = None
+    """For a finding about a whole table, this gives the paths of the fields that are affected in a row."""
 
     @property
     def evidence(self) -> RiskEvidence:
@@ -46,6 +48,9 @@ class SchemaRisk(NamedTuple):
             return RiskEvidence.NONE
         return RiskEvidence.VALUE if self.is_shown_by else RiskEvidence.ABSENCE
 
-    def confirmed(self) -> SchemaFinding | None:
-        """What to report now that a stored value has shown the risk."""
+    def confirmed(self, rows: Iterable[bytes] = ()) -> SchemaFinding | None:
+        """What to report now that these rows, or the lack of a value, have shown the risk."""
+        if self.fields_in and (paths := sorted({path for row in rows for path in self.fields_in(row)})):
+            change = self.finding.shown_as or self.finding.change
+            return self.finding._replace(shown_as=f"{change}, at {', '.join(paths)}")
         return self.ask_factory() if self.ask_factory else self.finding

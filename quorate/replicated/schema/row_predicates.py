@@ -183,6 +183,21 @@ class RowPredicates(ShapePredicates):
         again = tree_of(self._codec.rewritten(raw))
         return self._has_changed_value(defaults, tree_of(raw), _stable_part(tree_of(read), again))
 
+    def converted_fields(self, defaults: list[tuple[Place, Any]], raw: bytes) -> list[str]:
+        """The innermost fields that the class reads with other values. The arguments are as for `is_converted`."""
+        kind, given = self._field.of[-1], {place.name: default for place, default in defaults}
+        stored = tree_of(raw)
+        read = _stable_part(tree_of(self._codec.rewritten(raw)), tree_of(self._codec.rewritten(raw)))
+        found = set[str]()
+        for name in self._shape.records_in([kind]):
+            for before, after in zip(
+                *(records_in(self._shape, kind, row, name) for row in (stored, read)), strict=False
+            ):
+                for key in self._shape.records[name].fields.keys() & after:
+                    if self._differs(before.get(key, given.get(f"{name}.{key}", _ABSENT)), after[key]):
+                        found.add(f"{name}.{key}")
+        return [path.replace("+", "") for path in found if not any(other.startswith(f"{path}.") for other in found)]
+
     def is_missed(self, _key: str | None, raw: bytes) -> bool:
         """Whether an index has the row under another value than the class reads."""
         # This is None if no index of the table can miss a row. Nor does an index miss a row that is read as it is

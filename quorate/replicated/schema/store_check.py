@@ -37,6 +37,8 @@ from transport.telemetry.logs import logger
 
 _Findings: TypeAlias = dict[SchemaFinding, str | None]
 """Findings, each with a key of the store that shows it, or with None if it holds whatever is stored."""
+_Shown: TypeAlias = list[tuple[SchemaFinding | None, str]]
+"""What each confirmed risk reports, with the key that has confirmed it. A harmless default factory reports None."""
 
 _log = logger("quorate.calls")
 
@@ -205,15 +207,11 @@ class StoreCheck:
         found: _Findings = {risk.finding: None for risk in risks if risk.evidence is RiskEvidence.NONE}
         shown = await self._shown_by_values([risk for risk in risks if risk.evidence is RiskEvidence.VALUE])
         shown += await self._shown_by_absence([risk for risk in risks if risk.evidence is RiskEvidence.ABSENCE])
-        for risk, key in shown:
-            # For a risk about a default factory, this calls the factory, and gives None if that is harmless.
-            if finding := risk.confirmed():
-                found[finding] = key
-        return found
+        return found | {finding: key for finding, key in shown if finding}
 
-    async def _shown_by_values(self, risks: list[SchemaRisk]) -> list[tuple[SchemaRisk, str]]:
+    async def _shown_by_values(self, risks: list[SchemaRisk]) -> _Shown:
         """Each risk that a stored value confirms, with the first such key."""
-        shown: list[tuple[SchemaRisk, str]] = []
+        shown: _Shown = []
         # These are the risks that no value has shown yet, by their field. `values` looks at this same dict as it goes,
         # and so skips the rest of a table once we have deleted its field.
         waiting: dict[str, list[SchemaRisk]] = {}
@@ -227,7 +225,7 @@ class StoreCheck:
                 continue
             for risk in [*waiting[path.field]]:
                 if risk.is_shown_by and risk.is_shown_by(path.row if path.is_row else None, value):
-                    shown.append((risk, key))
+                    shown.append((risk.confirmed([value]), key))
                     waiting[path.field].remove(risk)
             if not waiting[path.field]:
                 del waiting[path.field]
@@ -235,7 +233,7 @@ class StoreCheck:
                 break
         return shown
 
-    async def _shown_by_absence(self, risks: list[SchemaRisk]) -> list[tuple[SchemaRisk, str]]:
+    async def _shown_by_absence(self, risks: list[SchemaRisk]) -> _Shown:
         """Return each risk whose plain field some instance has not stored, with the first such instance's prefix.
 
         Such an instance reads the field's default, and so is harmed if that changes.
@@ -248,7 +246,7 @@ class StoreCheck:
                 spans = [(folder + risk.field, f"{folder}{risk.field}\0") for folder in batch]
                 counts = await self._store.count(spans)
                 if 0 in counts:
-                    shown.append((risk, batch[counts.index(0)]))
+                    shown.append((risk.confirmed(), batch[counts.index(0)]))
                     break
         return shown
 

@@ -47,7 +47,9 @@ def validator_risks(release: NewRelease, of_types: list[SchemaRisk]) -> Iterator
         # A row that fails because of a changed type must not be blamed on the validators.
         other_causes = [risk.is_shown_by for risk in of_types if risk.field == field and risk.is_shown_by]
         yield SchemaRisk(failure, field, partial(tests.fails, other_causes))
-        yield SchemaRisk(conversion, field, partial(tests.is_converted, _unchanged_defaults(release, field)))
+        defaults = _unchanged_defaults(release, field)
+        fields_in = partial(tests.converted_fields, defaults)
+        yield SchemaRisk(conversion, field, partial(tests.is_converted, defaults), fields_in=fields_in)
 
 
 def _has_new_validators(release: NewRelease, field: str) -> bool:

@@ -79,22 +79,20 @@ def patched(tree: Any, patch: Patch) -> Any:
     return tree
 
 
-def diff(old: Any, new: Any, place: TreePlace = (), *, splits_arrays: bool = False) -> Patch:
+def diff(old: Any, new: Any, place: TreePlace = ()) -> Patch:
     """Return the patch that turns one tree into another. place: where the two lie within larger trees.
 
     Two objects or two arrays are compared step by step. Anything else, and an empty object or array, is replaced whole.
-    So is an array whose length has changed, unless `splits_arrays` asks to compare it item by item.
+    So is an array whose length has changed.
     """
     # This is the shortcut for equal trees. It needs `repr` too, because `==` takes True and 1.0 for 1.
     if old is new or (old == new and repr(old) == repr(new)):
         return {}
     before, after, is_alike = children(old), children(new), type(old) is type(new)
-    if is_alike and before and after and (isinstance(old, dict) or len(old) == len(new) or splits_arrays):
+    if is_alike and before and after and (isinstance(old, dict) or len(old) == len(new)):
         patch: Patch = {}
         for step in before | after:
             pair = before.get(step, ABSENT), after.get(step, ABSENT)
-            patch |= diff(*pair, (*place, step), splits_arrays=splits_arrays)
+            patch |= diff(*pair, (*place, step))
         return patch
-    # Equal values of different types count as a change, except for texts, because meanings.py has a subclass of str.
-    is_same = old == new and (is_alike or isinstance(old, str))
-    return {} if is_same else {place: new}
+    return {} if old == new and is_alike else {place: new}

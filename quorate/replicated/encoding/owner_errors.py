@@ -14,6 +14,10 @@ ADVICE_FOR_COPIES = "change that record in place, or use separate commands to re
 ADVICE_FOR_WHOLE_ROWS = (
     "read the row and change it in place within the command, or `del` the row first if you want to drop those fields"
 )
+ADVICE_FOR_CONVERSIONS = (
+    "if a validator converts an old field, let it always remove that field from its input, and use the value only if "
+    "the new field is missing; once no release with the old field can run, you may add it to dropped= instead"
+)
 
 
 class AmbiguousOwnerError(Exception):

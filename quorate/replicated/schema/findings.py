@@ -29,6 +29,7 @@ class Harm(StrEnum):
     MEANING = "changes old rows"
     INDEX = "breaks an index"
     UNENFORCED = "would not be kept unique"
+    WRITES = "blocks writes"
     ROLLBACK = "breaks a rollback"
     MISSPELLED = "drops nothing"
 

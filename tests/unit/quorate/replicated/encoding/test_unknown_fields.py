@@ -1,9 +1,7 @@
 """Old code changes rows that have fields of newer code.  The stories look at the stored JSON."""
 
 import copy  # noqa: F401 - the programs use it
-import itertools
 import json
-import uuid
 from dataclasses import dataclass, field, replace  # noqa: F401
 from typing import Annotated, Any, Generic, Literal, TypedDict, TypeVar
 
@@ -245,154 +243,37 @@ def test_another_member_of_a_union_inherits_nothing() -> None:
     assert shop.run("rows['k'] = Packed(1)") == {"k": ["Packed", 1, 0]}
 
 
-@pytest.mark.parametrize("euros", [0, 10])
-def test_a_field_that_a_validator_converts_does_not_undo_a_write(euros) -> None:
-    """The field that nothing reads is kept."""
-
-    class Account(pydantic.BaseModel):
-        cents: int = 0
-
-        @pydantic.model_validator(mode="before")
-        @classmethod
-        def upgrade(cls, data: Any) -> Any:
-            return {"cents": data["euros"] * 100} if "euros" in data else data
-
-    shop = Shop(Account, k={"euros": euros, "note": "x"})
-    assert shop.run("rows['k'].cents -= 300") == {"k": {"cents": euros * 100 - 300, "note": "x"}}
+CONVERSIONS = {
+    "always": ("ignore", "if 'name' in data: data['first'] = data.pop('name')", ["Anna", ""]),
+    "if empty": ("ignore", "data['first'] = data.get('first') or data.get('name', '')", [""]),
+    "forbidden": ("forbid", "if 'first' not in data: data['first'] = data.pop('name')", ["Ann", "Anna", ""]),
+    "if missing": ("ignore", "if 'first' not in data: data['first'] = data.pop('name')", []),
+    "as advised": ("ignore", "data.setdefault('first', data.pop('name', ''))", []),
+    "forbidden, as advised": ("forbid", "data.setdefault('first', data.pop('name', ''))", []),
+}
+"""The model's `extra`, its validator, and the values of `first` that cannot be stored beside the `name` "Ann"."""
 
 
-@pytest.mark.parametrize("order", [1, -1])
-@pytest.mark.parametrize("new_name", ["Bob", ""], ids=["unreadable", "undone"])
-def test_a_field_that_a_validator_converts_in_one_record_is_not_dropped_from_another(order, new_name) -> None:
-    class Person(pydantic.BaseModel):
-        name: str
-        age: int = 0
+@pytest.mark.parametrize("first", ["Ann", "Anna", ""])
+@pytest.mark.parametrize("style", CONVERSIONS)
+def test_a_converted_field_stays_or_the_command_is_refused(style, first) -> None:
+    extra, conversion, refused = CONVERSIONS[style]
+
+    class User(pydantic.BaseModel, extra=extra):
+        first: str = ""
+        visits: int = 0
 
         @pydantic.model_validator(mode="before")
         @classmethod
-        def upgrade(cls, data: Any) -> Any:
-            if data.get("nick") == data["name"]:
-                raise ValueError("a nickname must differ from the name")
-            return data | {"name": data["name"] or data.get("nick", "")}
-
-    anna = {"name": "Anna", "age": 0, "nick": "Annie"}
-    shop = Shop(list[Person], k=[anna, {"name": "", "age": 0, "nick": "Bob"}][::order])
-    stored = shop.run(f"bob = rows['k'][::{order}][1]; bob.name, bob.age = {new_name!r}, 7")
-    assert stored == {"k": [anna, {"name": new_name, "age": 7}][::order]}
-
-
-@pytest.mark.parametrize("euros", [[0, 5], [5, 0]])
-def test_a_converted_field_may_have_given_the_default_in_some_records(euros) -> None:
-    class Line(pydantic.BaseModel):
-        cents: int = 0
-
-        @pydantic.model_validator(mode="before")
-        @classmethod
-        def upgrade(cls, data: Any) -> Any:
-            if "euros" in data and "cents" in data:
-                raise ValueError("give only one of them")
-            return {"cents": data["euros"] * 100} if "euros" in data else data
-
-    shop = Shop(list[Line], k=[{"euros": amount} for amount in euros])
-    assert shop.run("rows['k'][0].cents += 1") == {"k": [{"cents": euros[0] * 100 + 1}, {"cents": euros[1] * 100}]}
-
-
-class NameDict(TypedDict):
-    """A record without a class of its own at run time."""
-
-    name: str
-
-
-@dataclass
-class NameRecord:
-    """Has no validator of its own."""
-
-    name: str
-
-
-@pytest.mark.parametrize(("kind", "name"), [(NameDict, "one['name']"), (NameRecord, "one.name")])
-@pytest.mark.parametrize("erased", [[0], [4], [1, 2, 6], range(7)])
-@pytest.mark.parametrize("suffix", ["", "!"], ids=["others unchanged", "others changed"])
-def test_a_field_that_an_outer_validator_converts_stays_in_the_other_records(kind, name, erased, suffix) -> None:
-    class Team(pydantic.BaseModel):
-        people: list[kind]
-
-        @pydantic.model_validator(mode="before")
-        @classmethod
-        def upgrade(cls, data: Any) -> Any:
-            return {"people": [one | {"name": one["name"] or one.get("nick", "")} for one in data["people"]]}
-
-    people = [{"name": f"name {number}", "nick": f"nick {number}"} for number in range(7)]
-    program = f"for n, one in enumerate(rows['k'].people): {name} = '' if n in {erased} else {name} + {suffix!r}"
-    assert Shop(Team, k={"people": people}).run(program)["k"]["people"] == [
-        {"name": ""} if n in erased else one | {"name": one["name"] + suffix} for n, one in enumerate(people)
-    ]
-
-
-def test_a_record_that_lacks_a_new_default_keeps_a_field_that_it_ignored() -> None:
-    class Person(pydantic.BaseModel):
-        name: str
-        age: int = 0
-
-        @pydantic.model_validator(mode="before")
-        @classmethod
-        def upgrade(cls, data: Any) -> Any:
-            return data | {"name": data["name"] or data.get("nick", "")}
-
-    shop = Shop(list[Person], k=[{"name": "Anna", "nick": "Annie"}, {"name": "", "nick": "Bob"}])
-    stored = shop.run("rows['k'][0].age, rows['k'][1].name = 7, ''")
-    assert stored == {"k": [{"name": "Anna", "age": 7, "nick": "Annie"}, {"name": "", "age": 0}]}
-
-
-def test_a_record_that_lacks_a_random_default_keeps_a_field_that_it_ignored() -> None:
-    class Person(pydantic.BaseModel):
-        name: str
-        id: uuid.UUID = pydantic.Field(default_factory=uuid.uuid4)
-
-        @pydantic.model_validator(mode="before")
-        @classmethod
-        def upgrade(cls, data: Any) -> Any:
-            return data | {"name": data["name"] or data.get("nick", "")}
-
-    shop = Shop(list[Person], k=[{"name": "Anna", "nick": "Annie"}, {"name": "Robert", "nick": "Bob"}])
-    stored = shop.run("rows['k'][1].name = ''")["k"]
-    assert [(one["name"], one.get("nick")) for one in stored] == [("Anna", "Annie"), ("", None)]
-
-
-@pytest.mark.parametrize("also_stored", [{}, {"cents": 100}])
-def test_a_validator_may_expect_an_old_field_in_all_items_or_in_none(also_stored) -> None:
-    class Line(pydantic.BaseModel):
-        cents: int
-
-    class Bill(pydantic.BaseModel):
-        lines: list[Line]
-
-        @pydantic.model_validator(mode="before")
-        @classmethod
-        def upgrade(cls, data: Any) -> Any:
-            is_old = any("euros" in line for line in data["lines"])
-            return {"lines": [{"cents": line["euros"] * 100} for line in data["lines"]]} if is_old else data
-
-    shop = Shop(Bill, k={"lines": [{"euros": 1} | also_stored] * 2})
-    assert shop.run("rows['k'].lines[0].cents = 150") == {"k": {"lines": [{"cents": 150}, {"cents": 100}]}}
-
-
-def test_a_converted_field_leaves_all_records_that_used_it_at_once() -> None:
-    """Otherwise the validator would refuse the second change."""
-
-    class Line(pydantic.BaseModel):
-        cents: int
-
-        @pydantic.model_validator(mode="before")
-        @classmethod
-        def upgrade(cls, data: Any) -> Any:
-            if "euros" in data and data.setdefault("cents", data["euros"] * 100) != data["euros"] * 100:
-                raise ValueError("euros and cents disagree")
+        def convert(cls, data: Any) -> Any:
+            exec(conversion, {"data": data})
             return data
 
-    shop = Shop(list[Line], k=[{"euros": 1}, {"euros": 2}])
-    assert shop.run("rows['k'][0].cents = 150") == {"k": [{"cents": 150}, {"cents": 200}]}
-    assert shop.run("rows['k'][1].cents = 250") == {"k": [{"cents": 150}, {"cents": 250}]}
+    shop, program = Shop(list[User], k=[{"name": "Ann"}]), f"rows['k'][0].first, rows['k'][0].visits = {first!r}, 1"
+    if first in refused:
+        shop.refuses(program, "'name'.*only if the new field is missing.*dropped=")
+    else:
+        assert shop.run(program) == {"k": [{"first": first, "visits": 1, "name": "Ann"}]}
 
 
 @pytest.mark.parametrize("order", [1, -1])
@@ -431,59 +312,7 @@ def test_a_value_that_a_validator_cannot_convert_is_not_dropped(order) -> None:
     shop.refuses("rows['k'][0].age = 7", "'contact'")
 
 
-@pytest.mark.parametrize("default", [int, itertools.count(100).__next__], ids=["constant", "varying"])
-def test_a_converted_field_does_not_stay_behind_to_forbid_a_later_change(default) -> None:
-    class Stock(pydantic.BaseModel):
-        count: int = pydantic.Field(default_factory=default)
-        reserved: int = 0
-
-        @pydantic.model_validator(mode="before")
-        @classmethod
-        def upgrade(cls, data: Any) -> Any:
-            if "qty" in data and data.get("reserved", 0) > data["qty"]:
-                raise ValueError("too many are reserved")
-            return data | {"count": data["qty"]} if "qty" in data else data
-
-    shop = Shop(list[Stock], k=[{"qty": 3}, {"qty": 0}])
-    shop.run("rows['k'][0].count, rows['k'][0].reserved = 9, 4")
-    stored = shop.run("rows['k'][1].count, rows['k'][1].reserved = 5, 2")
-    assert stored == {"k": [{"count": 9, "reserved": 4}, {"count": 5, "reserved": 2}]}
-
-
-@pytest.mark.parametrize("order", [1, -1])
-def test_an_old_value_that_converts_to_the_default_does_not_forbid_a_change(order) -> None:
-    class Member(pydantic.BaseModel, extra="forbid"):
-        name: str
-        role: str = "member"
-
-        @pydantic.model_validator(mode="before")
-        @classmethod
-        def upgrade(cls, data: Any) -> Any:
-            if "is_admin" in data and "role" not in data:
-                data["role"] = "admin" if data.pop("is_admin") else "member"
-            return data
-
-    shop = Shop(list[Member], k=[{"name": "Bob", "is_admin": False}, {"name": "Ann", "is_admin": True}][::order])
-    stored = shop.run(f"rows['k'][::{order}][1].name = 'Anna'")["k"]
-    assert stored[::order] == [{"name": "Bob", "role": "member"}, {"name": "Anna", "role": "admin"}]
-
-
-@pytest.mark.parametrize("default", [1, True, 2])
-def test_a_record_keeps_an_ignored_field_whose_value_equals_an_unrelated_default(default) -> None:
-    class Line(pydantic.BaseModel):
-        label: str
-        copies: bool | int = default
-
-        @pydantic.model_validator(mode="before")
-        @classmethod
-        def upgrade(cls, data: Any) -> Any:
-            return data | {"label": f"shelf {data['shelf']}"} if not data["label"] and "shelf" in data else data
-
-    shop = Shop(list[Line], k=[{"label": "tea", "shelf": 1}, {"label": "", "shelf": 4}])
-    assert [line.get("shelf") for line in shop.run("rows['k'][1].label = ''")["k"]] == [1, None]
-
-
-def test_an_item_that_a_validator_converts_in_one_array_stays_in_the_others() -> None:
+def test_an_item_that_a_validator_converts_in_an_array_is_not_dropped() -> None:
     class Name(msgspec.Struct, array_like=True):
         name: str
 
@@ -494,25 +323,8 @@ def test_an_item_that_a_validator_converts_in_one_array_stays_in_the_others() ->
         names: list[Annotated[Name, pydantic.PlainValidator(upgrade), pydantic.PlainSerializer(lambda one: [one.name])]]
 
     shop = Shop(Team, k={"names": [["Anna", "Annie"], ["Robert", "Bob"]]})
-    assert shop.run("rows['k'].names[1].name = ''") == {"k": {"names": [["Anna", "Annie"], [""]]}}
-
-
-def test_an_item_that_a_validator_converts_leaves_the_later_ones_in_their_positions() -> None:
-    """The array has the cents, the euros of an earlier release, and a note of a later one."""
-
-    class Money(msgspec.Struct, array_like=True):
-        cents: int
-
-    def upgrade(stored: list[Any]) -> Money:
-        has_euros = len(stored) > 1 and isinstance(stored[1], int)
-        return Money(stored[1] * 100 if has_euros else stored[0])
-
-    class Account(pydantic.BaseModel, arbitrary_types_allowed=True):
-        money: Annotated[Money, pydantic.PlainValidator(upgrade), pydantic.PlainSerializer(lambda one: [one.cents])]
-
-    shop = Shop(Account, k={"money": [0, 10, "note"]}, short={"money": [0, 10]})
-    stored = shop.run("for row in rows.values(): row.money.cents -= 300")
-    assert stored == {"k": {"money": [700, None, "note"]}, "short": {"money": [700]}}
+    shop.refuses("rows['k'].names[1].name = ''", "would not read back")
+    assert shop.run("rows['k'].names[1].name = 'Rob'") == {"k": {"names": [["Anna", "Annie"], ["Rob", "Bob"]]}}
 
 
 def test_a_list_that_a_validator_sorts_keeps_the_fields_of_its_items() -> None:

@@ -234,7 +234,7 @@ def test_the_suggestion_of_check_shape_leaves_the_file_unchanged(file, kind):
 def test_the_samples_still_show_a_harm_to_a_renamed_field(file):
     check_shape(release().Bank, file)
     hook = {'= ""': '= ""\n    def __post_init__(self): self.mobile = self.mobile.lower()'}
-    with pytest.raises(AssertionError, match=r"accounts\.phone changes old rows"):
+    with pytest.raises(AssertionError, match=r"changes old rows: .* at accounts\.phone"):
         check_shape(release(MOBILE | hook).Bank, file)
 
 

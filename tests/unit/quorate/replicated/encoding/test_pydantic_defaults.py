@@ -1,6 +1,7 @@
 """A dataclass whose default is a `pydantic.Field(...)` reads the default inside it, and never that object."""
 
 import dataclasses
+import json
 from typing import Annotated, NamedTuple, TypedDict
 from uuid import UUID, uuid4
 
@@ -9,7 +10,6 @@ import pydantic
 import pytest
 from pydantic import Field
 
-from quorate.replicated.encoding import values
 from quorate.testing import MemoryClient, check_shape
 from tests.unit.quorate.replicated.encoding.harness import OneRow
 from tests.unit.quorate.replicated.sites import site_of
@@ -111,9 +111,12 @@ def test_post_init_gets_the_default(client, record):
 def test_an_unchanged_class_passes_with_a_shape_file_that_has_the_wrong_default(record, default, tmp_path, monkeypatch):
     monkeypatch.delenv("CI", raising=False)
     site, file = site_of(record(int, default)), tmp_path / "shape.json"
-    with monkeypatch.context() as as_in_0_11:
-        as_in_0_11.setattr(values, "fill_pydantic_defaults", lambda *_: False)
-        check_shape(site, file)
+    check_shape(site, file)
+    tree = json.loads(file.read_text())
+    # 0.11.0 took the field for an optional one, and read the `FieldInfo` itself from a row that lacks it.
+    tree["samples"]["users"]["versions"][0]["variants"] = [{"has": {"/x": "<absent>"}, "means": {"/x": repr(default)}}]
+    del tree["release"]
+    file.write_text(json.dumps(tree))
     check_shape(site, file)
     check_shape(site, file)
 
@@ -121,7 +124,7 @@ def test_an_unchanged_class_passes_with_a_shape_file_that_has_the_wrong_default(
 def test_check_shape_reports_a_new_required_field(record, tmp_path, monkeypatch):
     monkeypatch.delenv("CI", raising=False)
     check_shape(site_of(dataclasses.make_dataclass("User", [("name", str)])), tmp_path / "shape.json")
-    with pytest.raises(AssertionError, match=r"users\.x cannot read old rows"):
+    with pytest.raises(AssertionError, match=r'users cannot read old rows: .*as in {"name":"Ann"}'):
         check_shape(site_of(record(int, Field(gt=0))), tmp_path / "shape.json")
 
 

@@ -181,13 +181,15 @@ def _of_validators(old: SchemaVersion, today: SchemaVersion) -> Iterator[_Risk]:
     release for all instances.
     """
     # A version has recorded its validators only if it has `reads`, which Quorate 0.11.0 did not write. And we can
-    # compare them only within one Python class, whose name is `by`. `code` is a fingerprint of a field's validators.
+    # compare them only within one Python class, whose name is `by`.
     if not (old.reads and today.reads and old.by == today.by):
         return
-    for field, code in today.validators.items():
-        if code and field in old.shape.fields and old.validators.get(field) != code:
-            why = "its validators have changed, or Python has, and this command cannot run them on the old rows"
-            yield _risk(field, why, any_row)
+    edited = {field for field in today.validators if not today.has_same_code(field, old, field)}
+    for field in sorted((edited | today.fields_with_other_options(old)) & old.shape.fields.keys()):
+        why = "its validators have changed, or Python has, and this command cannot run them on the old rows"
+        if field not in edited:
+            why = "Pydantic's options have changed, and this command cannot try them on the old rows"
+        yield _risk(field, why, any_row)
 
 
 def _of_moved_values(old: SchemaVersion, since: list[SchemaVersion], today: SchemaVersion) -> Iterator[_Risk]:
@@ -225,13 +227,17 @@ def _has_but_lacks(has_values: RowPredicate, lacks: Sequence[RowPredicate], key:
 
 
 def _of_default(version: SchemaVersion, before: Place, today: SchemaVersion, after: Place) -> Iterator[_Risk]:
-    """Yield a risk if a field's fixed default has changed, because old rows without the field would get it."""
+    """Yield a risk if a field's fixed default or its filler has changed, because old rows may lack the field."""
+    then, now = version.details, today.details
+    if then and now and before.name in then.fillers and then.fillers[before.name] != now.fillers.get(after.name):
+        change = "the code that fills it in has changed, or Python has, and the old row lacks it"
+        yield _risk(after.path, change, ShapePredicates(today.shape, after.path).lacks_field)
     was = version.facts.defaults.get(before.name, COMPUTED)
     if was == COMPUTED:
         return
     if after.name in today.facts.defaults:
-        now = today.facts.defaults[after.name]
-        has_changed_default = not is_same(was, now, has_records=after.has_records, is_dict=after.is_dict)
+        default = today.facts.defaults[after.name]
+        has_changed_default = not is_same(was, default, has_records=after.has_records, is_dict=after.is_dict)
     else:
         # Today's default is not recorded as a value. It counts as changed if a factory has replaced the value.
         has_changed_default = after.name in today.facts.factories and before.name not in version.facts.factories

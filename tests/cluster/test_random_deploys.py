@@ -13,7 +13,7 @@ from uuid import uuid4
 
 import pytest
 
-from quorate import HarmfulChange, SyncClient
+from quorate import HarmfulChange, SyncClient, change_rows
 from quorate.testing import MemoryClient, Servers, check_shape
 from tests.support.command import typed
 from tests.support.waiting import wait_until
@@ -24,6 +24,7 @@ pytestmark = pytest.mark.cluster
 
 CHANGES = [*classes.CHANGES, classes.change_key, classes.remove_field, classes.add_field]
 CHANGES += [classes.change_spelling, classes.change_default_and_spelling, *[classes.reuse_name] * 2] * 2
+CHANGES += [classes.edit_constant, classes.add_filled_field, *[classes.edit_filler] * 2] * 3
 UNREADABLE = "unreadable"
 
 
@@ -100,7 +101,7 @@ def harmed_keys(old, new, client):
     defaults = {
         column.origin: literal_eval(column.default)
         for column in new.program.columns
-        if column.default not in ("", "uuid4")
+        if column.default not in ("", "uuid4") and not column.rule.startswith("V or")
     }
     if new.program.kind == "typed dict":
         defaults = dict.fromkeys(defaults)
@@ -156,6 +157,11 @@ class Story:
             new, shape_file = Release(program, self.name), new.shape_file
             new.shape_file, refusal = shape_file, new.refusal(self.client)
             yield self.show("REFUSED ALTHOUGH ACCEPTED", new, refusal) if refusal else "removed with accept="
+        if not harmed and "the code that fills it in has changed" in refusal:
+            bank = self.live.module.Bank
+            change_rows(bank.on(self.client), bank.rows, name=None)
+            refusal = Release(program, self.name).refusal(self.client)
+            yield self.show("NOT CURED", new, refusal) if "fills it in" in refusal else "cured by change_rows"
         if "the field is gone" in refusal or (refusal and not harmed):
             return
         if refusal:
@@ -176,6 +182,8 @@ class Story:
             yield "harmless and served"
         elif refusal.count("the field is gone") == len(ids):
             yield "harmless, but asked what became of a field"
+        elif refusal.count("the code that fills it in has changed") == len(ids):
+            yield "harmless, but rows lack a field whose code was edited"
         else:
             yield self.show("FALSELY REFUSED", new, refusal)
         if refusal and ids <= reported:

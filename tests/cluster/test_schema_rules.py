@@ -222,6 +222,118 @@ def test_a_change_of_a_validators_helper_or_constant_counts(site):
     assert [bool(release.refusal) for release in (deploy(2), deploy(9, "len(name) > LONGEST"), deploy(3))] == [1, 1, 0]
 
 
+@pytest.mark.parametrize(
+    "hook",
+    [
+        "def __post_init__(self): self.name = self.name[:{}]",
+        "def __post_init__(self): assert len(self.name) <= {}j.imag",
+        "def __post_init__(self, *, longest={}): assert len(self.name) <= longest",
+    ],
+)
+def test_an_edit_of_any_literal_counts(site, hook):
+    with_ann(site, hook.format(8))
+    assert [bool(site.deploy(hook.format(longest)).refusal) for longest in (2, 4)] == [True, False]
+
+
+@pytest.mark.parametrize("edited", range(4))
+def test_the_constant_of_each_of_several_validators_counts(site, edited):
+    def deploy(limits):
+        head = "".join(
+            f"MAX_{n} = {limit}\ndef cut_{n}(text): return text[:MAX_{n}]\n" for n, limit in enumerate(limits)
+        )
+        checks = ", ".join(f"pydantic.AfterValidator(cut_{n})" for n in range(4))
+        return site.deploy(f"name: Annotated[str, {checks}]", head=head, kind="pydantic")
+
+    deploy([9] * 4).do("app.rows[1] = Row(name='Ann')")
+    assert deploy([2 if n == edited else 9 for n in range(4)]).refusal
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "value"),
+    [
+        ("Decimal", "Decimal = pydantic.Field(decimal_places=2)", "Decimal('1.005')"),
+        ("Decimal", "Decimal = pydantic.Field(ge=Decimal(5))", "Decimal(1)"),
+        ("list[Decimal]", "list[pydantic.condecimal(max_digits=2)]", "[Decimal(100)]"),
+        ("date", "date = pydantic.Field(gt=date(2020, 1, 1))", "date(2019, 1, 1)"),
+        ("str", "str; model_config = {'str_max_length': 3}", "'long'"),
+        ("bytes", "bytes; model_config = {'val_json_bytes': 'base64', 'ser_json_bytes': 'base64'}", "b'abcd'"),
+        ("bytes", "pydantic.Base64Bytes", "b'abcd'"),
+    ],
+)
+def test_a_new_option_of_pydantic_is_refused_while_a_row_does_not_fit(site, old, new, value):
+    first = site.deploy(f"value: {old}", kind="pydantic").do(f"app.rows[1] = Row(name='Ann', value={value})")
+    second = site.deploy(f"value: {new}", kind="pydantic")
+    assert second.ids
+    assert {*second.ids} <= {*site.reported(first, second)}
+    first.do("del app.rows[1]")
+    assert not site.deploy(f"value: {new}", kind="pydantic").refusal
+
+
+def test_a_record_cannot_forbid_a_field_that_an_earlier_release_has_left(site):
+    with_ann(site, "note: str = ''", kind="pydantic")
+    site.remove(kind="pydantic")
+    parts = {"row": "model_config = {'extra': 'forbid'}", "kind": "pydantic"}
+    assert "refuse a stored value" in site.deploy(**parts).refusal
+    assert site.deploy(**parts, options="dropped=['rows.note']").ask("app.rows[1].name") == "Ann"
+
+
+FEE = "fee: int | None = None\ndef __post_init__(self): "
+BEFORE = "fee: int = 0\n@pydantic.model_validator(mode='before')\ndef fill(cls, data): return "
+FACTORY = "fee: int = pydantic.Field(default_factory=lambda data: len(data['name']) + {})"
+
+
+@pytest.mark.parametrize(
+    ("kind", "old", "new"),
+    [
+        ("dataclass", FEE + "self.fee = self.fee or 100", FEE + "self.fee = self.fee or 250"),
+        ("dataclass", FEE + "self.fee = self.fee or 100", FEE + "self.fee = self.fee or None"),
+        ("dataclass", FEE + "self.fee = self.fee or 100", FEE + "assert self.name"),
+        ("pydantic", BEFORE + "{'fee': 100} | data", BEFORE + "{'fee': 250} | data"),
+        ("pydantic", BEFORE + "{'fee': 100} | data", "fee: int = 0"),
+        ("pydantic", FACTORY.format(97), FACTORY.format(247)),
+        ("pydantic", FACTORY.format(97), "fee: int = 0"),
+    ],
+)
+def test_code_that_fills_in_a_field_can_change_once_the_rows_are_saved(site, kind, old, new):
+    first, second, third = with_ann(site, kind=kind), site.deploy(old, kind=kind), site.deploy(new, kind=kind)
+    assert "the code that fills it in has changed" in third.refusal
+    assert {*third.ids} <= {*site.reported(first, second, third)}
+    second.change_rows()
+    assert site.deploy(new, kind=kind).ask("app.rows[1].fee") == 100
+
+
+def test_a_filled_field_does_not_keep_another_validator_from_changing(site):
+    def deploy(longest):
+        check = f"@pydantic.field_validator('name')\ndef short(cls, name): return name[:{longest}]"
+        return site.deploy(f"{BEFORE}{{'fee': 100}} | data\n{check}", kind="pydantic")
+
+    with_ann(site, kind="pydantic")
+    assert [deploy(longest).ask("app.rows[1].fee") for longest in (8, 9)] == [100, 100]
+
+
+def test_a_validator_cannot_begin_to_fill_in_a_field_that_rows_have_read_as_empty(site):
+    with_ann(site)
+    site.deploy("fee: int | None = None")
+    assert "at rows.fee" in site.deploy(FEE + "self.fee = self.fee or 100").refusal
+
+
+@pytest.mark.parametrize("kind", ["pydantic", "pydantic dataclass"])
+def test_an_alias_does_not_pass_for_a_rename(site, kind):
+    site.deploy("phone: str = ''", kind=kind).do("app.rows[1] = Row(name='Ann', phone='555')")
+    row = "mobile: str = pydantic.Field('', validation_alias=pydantic.AliasChoices('mobile', 'phone'))"
+    accepted = [found for found in site.deploy(row, kind=kind).ids if found.startswith("rows.phone")]
+    (advice,) = re.findall(r"add (stored_as=.*?})", site.deploy(row, kind=kind, options=f"accept={accepted}").refusal)
+    assert site.deploy(row, kind=kind, options=advice).ask("app.rows[1].mobile") == "555"
+
+
+def test_a_pydantic_dataclass_cannot_fill_in_a_new_field_but_a_model_can(site):
+    row = BEFORE + "{'fee': 100} | data if isinstance(data, dict) else data"
+    first, second = with_ann(site, kind="pydantic dataclass"), site.deploy(row, kind="pydantic dataclass")
+    assert "make the record a Pydantic model" in second.refusal
+    assert second.ids == site.reported(first, second)
+    assert site.deploy(row, kind="pydantic").ask("app.rows[1].fee") == 100
+
+
 @pytest.mark.parametrize("lazy", IMPORTING)
 def test_a_validators_helper_counts_before_its_module_is_used(site, lazy):
     module = "helpers_" + uuid4().hex
@@ -619,6 +731,22 @@ def test_a_default_follows_the_environment_at_a_restart_and_needs_varies_at_a_de
         4,
     ]
     assert start(5).ask("app.limit") == 5  # a rollback
+
+
+@pytest.mark.parametrize("default", ["os.environ['CURRENCY']", "field(default_factory=lambda: os.environ['CURRENCY'])"])
+def test_a_records_default_follows_the_environment_only_while_no_row_lacks_it(site, monkeypatch, default):
+    def start(currency, **parts):
+        monkeypatch.setenv("CURRENCY", currency)
+        return site.deploy(f"currency: str = {default}", **parts)
+
+    with_ann(site)
+    start("EUR")
+    assert "since this release last started" in start("USD").refusal
+    start("EUR").change_rows()
+    assert start("USD").ask("app.rows[1].currency, Row('Bo').currency") == ("EUR", "USD")
+    site.client.kv.put(f"replicated/{site.name}/default/rows/{2:020}", '{"name": "Bo"}')
+    for currency in "USD", "CHF":
+        assert start(currency, options="accept=['rows.currency:varies']").ask("app.rows[2].currency") == currency
 
 
 def test_files_that_a_deploy_replaces_under_a_running_process_are_not_taken_for_its_own(site):

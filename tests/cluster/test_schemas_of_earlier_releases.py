@@ -105,6 +105,26 @@ def test_a_rollout_and_its_rollback(tmp_path_factory, start):
     assert start(ROOT, second)("[user.role for user in site.users.values()]") == "['user', 'user', 'admin', 'user']"
 
 
+def test_an_upgrade_of_quorate_is_no_edit_of_a_validator(tmp_path_factory, start):
+    """A row does not fit the validator, so any process that took it for edited would be refused."""
+
+    def serve(code, row, expression="site.users[1].name", **parts):
+        process = start(code, row, **parts)
+        answer = process(expression)
+        process.stop()
+        return answer
+
+    old = export(tmp_path_factory.mktemp("release"), PREVIOUS, "actors", "quorate", "storage", "transport")
+    cut, write = "def __post_init__(self, *, more=0): self.name = self.name[:2]", "site.users.set(1, User('Ann'))"
+    assert serve(old, "", write) == "None"
+    _, *ids = serve(old, cut).split()
+    assert serve(ROOT, cut).split() == ["refused", *ids]
+    assert serve(old, cut, options=f"accept={ids}") == "An"
+    for number, code in enumerate([ROOT, old, ROOT, ROOT]):
+        assert serve(code, cut, own=f"# edit {number}") == "An"
+    assert serve(ROOT, cut.replace(":2", ":1")).startswith("refused")
+
+
 @pytest.mark.parametrize(
     "change",
     [

@@ -33,7 +33,7 @@ from msgspec.structs import replace
 from quorate.replicated.encoding.values import field_names, real_class, to_json
 from transport.util.annotations import signature_of
 
-_LIMITS: Final = ("ge", "gt", "le", "lt", "min_length", "max_length", "multiple_of", "pattern", "tz")
+LIMITS: Final = ("ge", "gt", "le", "lt", "min_length", "max_length", "multiple_of", "pattern", "tz")
 """The constraints on a value.  msgspec and Pydantic have the same names for them."""
 _QUALIFIERS: Final = ("Final", "Required", "NotRequired", "ReadOnly")
 """These wrap a type without changing what is stored."""
@@ -406,7 +406,7 @@ def _limited(plain: Type, notes: Iterable[Any]) -> Type:
     """
     # A Pydantic `Field(...)` keeps its constraints one level down, in its `metadata`.
     notes = [inner for note in notes for inner in (note, *getattr(note, "metadata", ()))]
-    found = ((name, getattr(note, name, None)) for note in notes for name in _LIMITS)
+    found = ((name, getattr(note, name, None)) for note in notes for name in LIMITS)
     limits = {name: str(limit) for name, limit in found if isinstance(limit, int | float | str)}
     return _union(
         option if option.kind == "None" else replace(option, limits=option.limits | limits)

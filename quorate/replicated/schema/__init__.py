@@ -35,6 +35,7 @@ The other files describe or compare one aspect of a class:
 - generated_values.py: recognises values that come from the clock or from chance
 - default_values.py: compares two defaults, and conceals those that may be secrets
 - validators.py: finds the code that runs when a row is read, and tells whether it has changed
+- pydantic_options.py: the options of a model that may refuse or change a value
 - source_files.py: the files whose digest tells a restart from a release
 - sql_constraints.py: the unique values that a table declares in vain
 - coercions.py: where a class accepts more than its shape says, for `quorate import`

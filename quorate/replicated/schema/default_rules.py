@@ -26,6 +26,7 @@ from quorate.replicated.schema.default_values import COMPUTED, SHORT_DIGEST, has
 from quorate.replicated.schema.findings import Harm, SchemaFinding
 from quorate.replicated.schema.new_release import NewRelease
 from quorate.replicated.schema.places import Place
+from quorate.replicated.schema.record_defaults import takes_other_fields
 from quorate.replicated.schema.risks import SchemaRisk
 from quorate.replicated.schema.row_predicates import RowPredicate
 from quorate.replicated.schema.validators import OR_PYTHON
@@ -49,6 +50,37 @@ def changed_default_risks(release: NewRelease) -> Iterator[SchemaRisk]:
             yield from _compare_factories(release, old, new, lacks)
 
 
+def environment_risks(release: NewRelease) -> Iterator[SchemaRisk]:
+    """A record has `currency: str = os.environ["CURRENCY"]`, and the same release starts with another value."""
+    for old, new in release.common_fields(release.last):
+        before = release.last.facts.defaults.get(old.name, COMPUTED)
+        is_compared = new.record and before != COMPUTED and new.name in release.declared.defaults
+        if is_compared and (finding := _default_finding(release, before, new)):
+            finding = finding._replace(shown_as=f"{finding.shown_as} since this release last started")
+            yield SchemaRisk(finding, new.field, release.predicates(new.path).lacks_field)
+
+
+def filled_field_risks(release: NewRelease) -> Iterator[SchemaRisk]:
+    """`self.fee = self.fee or 100` is edited or removed, and a row from before that field lacks it."""
+    for old, new in release.common_fields(release.last):
+        if new.record and (release.has_edited_filler(old, new) or _may_have_lost_filler(release, old, new)):
+            change = "the code that fills it in has changed, and a row lacks it"
+            advice = _advice_for_default(release, new).replace("the old default", "the old code")
+            finding = SchemaFinding(new.path, Harm.MEANING, change, advice, is_of_default=True)
+            yield SchemaRisk(finding, new.field, release.predicates(new.path).lacks_field)
+
+
+def _may_have_lost_filler(release: NewRelease, old: Place, new: Place) -> bool:
+    """For a last release of 0.12.0, whether its validators are gone, or a factory of the other fields has changed."""
+    last, own = release.last, release.own
+    if last.details or not release.is_same_class:
+        return False
+    factory = release.declared.defaults.factories.get(new.name)
+    if factory and takes_other_fields(factory) and last.facts.defaults.get(old.name) == COMPUTED:
+        return not own.has_same_code(new.name, last, old.name)
+    return new.field in last.validators and new.field not in own.validators
+
+
 def _compare_default_values(
     release: NewRelease, old: Place, new: Place, lacks: RowPredicate | None
 ) -> Iterator[SchemaRisk]:
@@ -69,8 +101,9 @@ def _compare_factories(release: NewRelease, old: Place, new: Place, lacks: RowPr
 
     That release has recorded no value to compare, because no row was known to need one.
     """
-    old_code, new_code = release.last.facts.factories.get(old.name), release.own.facts.factories.get(new.name, "")
-    if old_code and old_code != new_code and release.declared.defaults.known.get(new.name) != COMPUTED:
+    old_code = release.last.facts.factories.get(old.name)
+    is_same_code = release.own.has_same_code(new.name, release.last, old.name)
+    if old_code and not is_same_code and release.declared.defaults.known.get(new.name) != COMPUTED:
         advice = _advice_for_default(release, new)
         finding = SchemaFinding(new.path, Harm.MEANING, f"its default factory has changed{OR_PYTHON}", advice)
         yield SchemaRisk(finding, new.field, lacks)

@@ -15,14 +15,13 @@ The text of a finding's `change` is hashed into the id that users have in `accep
 from __future__ import annotations
 
 from collections.abc import Iterator
-from functools import partial
 from typing import Final
 
 from quorate.replicated.encoding.shapes import RecordShape
 from quorate.replicated.schema.diff import compare
 from quorate.replicated.schema.findings import IF_REMOVED, Harm, SchemaFinding
 from quorate.replicated.schema.new_release import NewRelease
-from quorate.replicated.schema.places import Place, declares
+from quorate.replicated.schema.places import Place
 from quorate.replicated.schema.read_check import likely_new_name
 from quorate.replicated.schema.risks import SchemaRisk
 from quorate.replicated.schema.row_predicates import any_row
@@ -76,7 +75,7 @@ def _replacement(release: NewRelease, gone: Place, new_name: str | None, added: 
     if release.last.program == release.own.program:
         advice = f"{_IF_SECOND_SERVICE}; {advice}"
     # 0.11.0 named only the fields that had never existed, and the id that it made from that text must still work.
-    never_seen = [place for place in added if not _has_existed(release, place)]
+    never_seen = [place for place in added if not release.has_had(place.path)]
     return SchemaFinding(gone.path, Harm.HIDES, change(added), advice, former_change=change(never_seen))
 
 
@@ -88,18 +87,10 @@ def returning_field_risks(release: NewRelease) -> Iterator[SchemaRisk]:
     """
     if not release.is_same_class:
         return
-    for place in filter(partial(_has_existed, release), release.added_fields()):
+    for place in (place for place in release.added_fields() if release.has_had(place.path)):
         advice = f'unless you renamed another field to it, add stored_as={{"{place.path}": "{place.key}_2"}}'
         if place.key.isdecimal():
             advice = "leave an unused field at this position of the array, and add the new one after it"
         finding = SchemaFinding(place.path, Harm.MEANING, "a removed field has left values here", advice)
         # For a field of the class itself, anything that is still stored under that name confirms the risk.
         yield SchemaRisk(finding, place.field, release.predicates(place.path).has_field if place.record else any_row)
-
-
-def _has_existed(release: NewRelease, place: Place) -> bool:
-    """Whether any release has had a field at this path, so that rows may still hold its values."""
-    return any(
-        declares(entry.shape, place.path) or place.path in (*entry.removed, *entry.shape.dropped)
-        for entry in release.registry.entries
-    )

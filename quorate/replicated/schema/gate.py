@@ -18,7 +18,7 @@ A check can also begin without a call, for a worker or a load balancer's *probe*
 classes that the program has only imported. POSTPONED keeps them from writing anything for a class that is never used.
 
 The check compares the class with the *registry*, which is the stored list of its earlier versions, also called its
-*shapes* (registry.py). A version that is in the list passes at once, because this is only a restart. A gate has one
+*shapes* (registry.py). A version that is in the list is only restarting, and usually passes at once. A gate has one
 more job: after a program's first write, `note_writes` adds its class to that list, so that the next release has
 something to be compared with.
 """

@@ -20,15 +20,18 @@ from quorate.replicated.schema.row_predicates import RowPredicates
 
 
 class NewRelease:
-    """The class of this process, and what its registry, which must have at least one entry, says of earlier ones."""
+    """The class of this process, and what its registry, which must have at least one entry, says of earlier ones.
 
-    def __init__(self, declared: ClassSchema, registry: Registry) -> None:
+    served: the class's own entry, if this is a restart or a rollback.
+    """
+
+    def __init__(self, declared: ClassSchema, registry: Registry, served: SchemaVersion | None = None) -> None:
         self.declared, self.registry = declared, registry
         self.own = declared.entry
         """The class, described as an entry. An entry's `facts` have its defaults and the members of its enums."""
         self.shape = declared.shape()
         # Taking the last change back is no new change, so a revert is compared with the release that it returns to.
-        same = same_release(declared, registry)
+        same = served or same_release(declared, registry)
         self.has_same_fields = same is not None
         """Whether `last` has the same fields, indexes and defaults, so that only code was edited."""
         self.last = same or registry.last_release(self.own)
@@ -55,6 +58,23 @@ class NewRelease:
         """The fields that both a version and this class have."""
         pairs = self.places if version is self.last else paired_places(version.shape, self.shape)
         return [(old, new) for old, new in pairs if old.type and new.type]
+
+    def has_had(self, path: str) -> bool:
+        """Whether any release has had a field at this path, so that rows may still hold its values."""
+        entries = self.registry.entries
+        return any(declares(entry.shape, path) or path in (*entry.removed, *entry.shape.dropped) for entry in entries)
+
+    def has_edited_filler(self, old: Place, new: Place) -> bool | None:
+        """Whether the code that may have filled in a field for the last release is edited or gone.
+
+        This is None if there was none, or if we cannot tell because Python has changed or Quorate has not recorded it.
+        """
+        then, now = self.last.details, self.own.details
+        if not (self.is_same_class and then and now and old.name in then.fillers):
+            return None
+        if new.name in now.fillers and then.python != now.python:
+            return None
+        return then.fillers[old.name] != now.fillers.get(new.name)
 
     def added_fields(self) -> list[Place]:
         """The new fields. One is not new if an undone release or another program has it."""

@@ -17,6 +17,7 @@ import msgspec
 
 from quorate.replicated.encoding.pydantic_defaults import is_field_info
 from quorate.replicated.encoding.shapes import Renames, ShapeBuilder
+from quorate.replicated.encoding.values import field_names
 from transport.util.annotations import signature_of
 
 
@@ -35,17 +36,26 @@ def defaults_in_records(described: ShapeBuilder, renames: Renames) -> Iterator[F
     renames: each record that `stored_as=` applies to, with the stored names of its renamed fields.
     """
     for annotation, name in described.names:
-        cls, record = class_of(annotation), described.records[name]
-        fields = msgspec.structs.fields(cls) if issubclass(cls, msgspec.Struct) else ()
-        encoded_names = {field.name: field.encode_name for field in fields}
-        stored_names = next((names for renamed, names in renames if renamed == annotation), {})
-        for attribute, default, factory in _defaults_of(cls):
-            # Three things can stand between a field's name in Python and its key in the shape: a Struct may rename it,
-            # `stored_as=` may rename that, and a record that is stored as an array has only the field's position.
-            encoded = encoded_names.get(attribute, attribute)
-            key = record.place_of(stored_names.get(encoded, encoded))
-            if key in record.fields:  # A field that Pydantic excludes is never stored, and so is not in the shape.
-                yield FieldDefault(f"{name}.{key}", default, factory)
+        keys = stored_keys(described, renames, annotation, name)
+        for attribute, default, factory in _defaults_of(class_of(annotation)):
+            if attribute in keys:
+                yield FieldDefault(f"{name}.{keys[attribute]}", default, factory)
+
+
+def stored_keys(described: ShapeBuilder, renames: Renames, annotation: Any, name: str) -> dict[str, str]:
+    """Return the key in the shape for each field of the record that the shape calls `name`, by its name in Python."""
+    cls, record = class_of(annotation), described.records[name]
+    fields = msgspec.structs.fields(cls) if issubclass(cls, msgspec.Struct) else ()
+    encoded_names = {field.name: field.encode_name for field in fields}
+    stored_names = next((names for renamed, names in renames if renamed == annotation), {})
+    keys = {}
+    for attribute in field_names(cls) or getattr(cls, "_fields", None) or (*stored_names, *record.fields):
+        # Three things can stand between a field's name in Python and its key in the shape: a Struct may rename it,
+        # `stored_as=` may rename that, and a record that is stored as an array has only the field's position.
+        encoded = encoded_names.get(attribute, attribute)
+        keys[attribute] = record.place_of(stored_names.get(encoded, encoded))
+    # A field that Pydantic excludes is never stored, and so is not in the shape.
+    return {attribute: key for attribute, key in keys.items() if key in record.fields}
 
 
 def _defaults_of(cls: Any) -> Iterator[FieldDefault]:

@@ -150,8 +150,8 @@ def _updated(declared: ClassSchema, old: SchemaVersion, registry: Registry) -> S
 def _defaults_for(declared: ClassSchema, old: SchemaVersion, registry: Registry) -> dict[str, Any]:
     """The defaults to record in an existing entry.
 
-    A restart should call no default factory, because that may be slow or have side effects. So a factory keeps the
-    value that was recorded for it, or stays without one. The exception is a field that another version may
+    A start calls no default factory without need, because that may be slow or have side effects. So one that has
+    no recorded value stays without one. The exception is a field that another version may
     meanwhile have left out of its rows. Those rows now read the default, so the next release has to know its value.
     """
     recorded = old.reads.defaults if old.reads else {}
@@ -163,7 +163,7 @@ def _defaults_for(declared: ClassSchema, old: SchemaVersion, registry: Registry)
         record, _, key = place.rpartition(".")
         if any(record in records and key not in records[record].fields for records in writers):
             declared.defaults.value(place)  # This calls the factory, so that `recorded` has its value.
-    return declared.defaults.recorded() | kept
+    return kept | declared.defaults.recorded()
 
 
 def _removed_since(declared: ClassSchema, registry: Registry) -> list[str]:

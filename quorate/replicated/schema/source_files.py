@@ -1,6 +1,6 @@
 """The source files from which a class gets its defaults and its validators.
 
-A new release is checked against the stored data, but a restart must never be refused. Values alone cannot tell the two
+A new release is checked against the stored data, but a restart usually is not. Values alone cannot tell the two
 apart: a default that is now 9 may come from an edit, or from the environment. So the store's list of releases has a
 digest of these files for each release that has served. A process with such a digest counts as a restart, even if its
 defaults differ.

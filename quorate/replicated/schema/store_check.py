@@ -3,7 +3,7 @@
 `StoreCheck.run` has these steps:
 
 1. It reads the *registry*, which is the stored list of the class's versions (registry.py). A release that has served
-   before skips steps 2 and 3, because this is a restart or a rollback.
+   before is a restart or a rollback. In place of steps 2 and 3, only the defaults of its records are compared.
 2. It compares any other release with the last one (compatibility.py). Each harm is a *finding*, which refuses the
    release unless the class accepts it. If a finding depends on the data, the check reads the rows of the affected
    fields, in all instances that the client may read.
@@ -22,7 +22,7 @@ from quorate.client import Client
 from quorate.errors import Conflict, StoreFull
 from quorate.internals import granted_prefixes, may_write, plain_store
 from quorate.replicated.schema.class_schema import ClassSchema
-from quorate.replicated.schema.compatibility import CompatibilityCheck
+from quorate.replicated.schema.compatibility import CompatibilityCheck, restart_risks
 from quorate.replicated.schema.findings import SchemaFinding
 from quorate.replicated.schema.registration import added_to, note_removed_fields, served_as
 from quorate.replicated.schema.registry import Registry, SchemaVersion
@@ -85,9 +85,10 @@ class StoreCheck:
     async def plainly_fits(self) -> bool:
         """Whether `run` would surely pass. This writes nothing and reads no rows, so False means only "not sure"."""
         registry = _registry_in(await self._read_registries())
-        # There is no release to compare with, or this very release has served before.
-        if not registry.entries or served_as(self._declared, registry):
+        if not registry.entries:
             return True
+        if served := served_as(self._declared, registry):
+            return not restart_risks(self._declared, registry, served)
         check = CompatibilityCheck(self._declared, registry)
         if check.risks(self._declared.accepted):
             return False
@@ -121,14 +122,16 @@ class StoreCheck:
         while True:
             lists = await self._read_registries()
             registry = _registry_in(lists)
-            has_served = served_as(declared, registry) is not None
+            served = served_as(declared, registry)
             has_read_rows = False
-            if not has_served:
+            if served:
+                self._refuse_unaccepted(await self._confirmed(restart_risks(declared, registry, served)))
+            else:
                 has_read_rows = await self._check_new_release(registry)
             # A program that the list does not know yet is added only by its first write (gate.py), so that a script
             # which only reads leaves no trace. But a check that had to read rows is recorded, so that it is not
             # repeated.
-            is_known_program = has_served or bool(registry.releases_of(declared.entry))
+            is_known_program = bool(served or registry.releases_of(declared.entry))
             own_list, revision = lists[0]  # The list is None if no version has been added to it yet.
             if self._may_record and own_list and (has_read_rows or is_known_program):
                 try:

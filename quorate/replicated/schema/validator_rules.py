@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from quorate.replicated.encoding.index_layout import IndexLayout
 from quorate.replicated.encoding.stored_forms import is_converted
@@ -26,9 +26,16 @@ from quorate.replicated.schema.default_values import COMPUTED, has_digests
 from quorate.replicated.schema.findings import Harm, SchemaFinding, repair_advice
 from quorate.replicated.schema.new_release import NewRelease
 from quorate.replicated.schema.places import Place
+from quorate.replicated.schema.pydantic_options import aliases_of
 from quorate.replicated.schema.registry import parts_of
 from quorate.replicated.schema.risks import SchemaRisk
-from quorate.replicated.schema.validators import OR_PYTHON, validators_of
+from quorate.replicated.schema.row_predicates import RowPredicate
+from quorate.replicated.schema.validators import HOOKS, OR_PYTHON, validators_of
+
+_EFFECTS: Final = {
+    Harm.UNREADABLE: "and refuse a stored value",
+    Harm.MEANING: "and read a stored value as another one",
+}
 
 
 def validator_risks(release: NewRelease, of_types: list[SchemaRisk]) -> Iterator[SchemaRisk]:
@@ -40,10 +47,11 @@ def validator_risks(release: NewRelease, of_types: list[SchemaRisk]) -> Iterator
         names = ", ".join(sorted({validator.name for validator in release.declared.validators[field]})) or "none"
         tests, advice = release.predicates(field), repair_advice(release.shape.fields[field].kind)
         change = f"its validators ({names}) have changed{OR_PYTHON}"
-        failure = SchemaFinding(
-            field, Harm.UNREADABLE, f"{change}, and refuse a stored value", advice, is_of_table=True
+        shown = change.replace(" have changed", " or its options have changed")
+        failure, conversion = (
+            SchemaFinding(field, harm, f"{change}, {effect}", advice, is_of_table=True, shown_as=f"{shown}, {effect}")
+            for harm, effect in _EFFECTS.items()
         )
-        conversion = failure._replace(harm=Harm.MEANING, change=f"{change}, and read a stored value as another one")
         # A row that fails because of a changed type must not be blamed on the validators.
         other_causes = [risk.is_shown_by for risk in of_types if risk.field == field and risk.is_shown_by]
         yield SchemaRisk(failure, field, partial(tests.fails, other_causes))
@@ -53,28 +61,36 @@ def validator_risks(release: NewRelease, of_types: list[SchemaRisk]) -> Iterator
 
 
 def _has_new_validators(release: NewRelease, field: str) -> bool:
-    """Whether the code that runs when a field's rows are read has changed since the last release.
+    """Whether the code or the options by which a field's rows are read have changed since the last release.
 
     We cannot tell for another program, which may well have validators of its own, or for a release up to 0.11.0,
     which has not noted them.
     """
     if not release.is_same_class or release.is_last_of_old_quorate or field not in release.last.shape.fields:
         return False
-    return release.last.validators.get(field) != release.own.validators.get(field)
+    old_records, new_records = release.last.shape.records, release.shape.records
+    forbids_more = any(
+        new_records[new.record].forbids_unknown > old_records[old.record].forbids_unknown
+        for old, new in release.places
+        if new.table == field
+    )
+    is_same = release.own.has_same_code(field, release.last, field)
+    return not is_same or forbids_more or field in release.own.fields_with_other_options(release.last)
 
 
 def _unchanged_defaults(release: NewRelease, field: str) -> list[tuple[Place, Any]]:
     """Return the defaults in a field's records that are the same as in the last release.
 
-    If a row that lacks such a field reads another value there, a validator has changed it. An empty default is left
-    out, because validators often fill those in. So is each default that we cannot compare with a row's value: one
-    that varies, one that is recorded only as a digest, and one that Pydantic writes in another form.
+    If a row that lacks such a field reads another value there, a validator has changed it. A field that was filled in
+    before is left to `filled_field_risks`. We also leave out each default that we cannot compare with a row's value:
+    one that varies, one that is recorded only as a digest, and one that Pydantic writes in another form.
     """
     found = []
     for old, new in release.common_fields(release.last):
-        default = release.declared.defaults.known.get(new.name)
-        is_unchanged = default == release.last.facts.defaults.get(old.name)
-        if new.table == field and default and is_unchanged and default != COMPUTED and not has_digests(default):
+        default = release.declared.defaults.known.get(new.name, COMPUTED)
+        is_unchanged = default == release.last.facts.defaults.get(old.name, COMPUTED)
+        is_comparable = COMPUTED not in str(default) and not has_digests(default)
+        if new.table == field and is_unchanged and is_comparable and release.has_edited_filler(old, new) is None:
             found.append((new, default))
     return [(place, default) for place, default in found if not _has_stored_form(release, place)]
 
@@ -84,6 +100,40 @@ def _has_stored_form(release: NewRelease, place: Place) -> bool:
     record = release.declared.records[place.record]
     is_serialized = hasattr(record, "model_dump") and is_converted(record, place.key)
     return is_serialized or place.name in release.own.text_bytes
+
+
+def ignored_conversion_risks(release: NewRelease) -> Iterator[SchemaRisk]:
+    """A new field is meant to get its value from an alias, or from a validator of a Pydantic dataclass.
+
+    Neither has any effect when a row is read, so a row that lacks the field would read its default.
+    """
+    declared = release.declared
+    for old, new in release.places:
+        if not (release.is_same_class and new.type and new.name in declared.attributes):
+            continue
+        (cls, attribute), lacks = declared.attributes[new.name], release.predicates(new.path).lacks_field
+        outer = new.path.removesuffix(new.key)
+        for alias in aliases_of(cls, attribute):
+            if alias not in new.siblings and (
+                alias in old.siblings or (not old.type and release.has_had(outer + alias))
+            ):
+                advice = (
+                    f'add stored_as={{"{new.path}": "{alias}"}}, or convert it with a validator of a Pydantic model'
+                )
+                finding = SchemaFinding(new.path, Harm.HIDES, f"Quorate does not read its alias {alias}", advice)
+                has_alias = release.predicates(outer + alias).has_field
+                yield SchemaRisk(finding, new.field, partial(_both, lacks, has_alias))
+        if hasattr(cls, "__pydantic_fields__") and not release.own.is_read_by_pydantic(new.record):
+            unrun = [one for one in validators_of(cls) if not one.attribute and one.name not in HOOKS]
+            is_edited = not old.type or (release.last.details and old.name not in release.last.details.fillers)
+            if is_edited and any(one in unrun for one in declared.fillers.get(new.name, ())):
+                change = "the validators of a Pydantic dataclass do not run on stored rows, so none would fill it in"
+                advice = "make the record a Pydantic model, or keep a renamed field's name with stored_as="
+                yield SchemaRisk(SchemaFinding(new.path, Harm.MEANING, change, advice), new.field, lacks)
+
+
+def _both(one: RowPredicate, other: RowPredicate, key: str | None, raw: bytes) -> bool:
+    return one(key, raw) and other(key, raw)
 
 
 def index_risks(release: NewRelease) -> Iterator[SchemaRisk]:

@@ -110,13 +110,18 @@ def _moved_members(
 
 
 def bytes_risks(release: NewRelease) -> Iterator[SchemaRisk]:
-    """A dataclass with `salt: bytes` becomes a Pydantic model."""
+    """A dataclass with `salt: bytes` becomes a Pydantic model, or a model begins to store its bytes as base64."""
     if release.is_last_of_old_quorate:
         return
+    then, now = release.last.details, release.own.details
     for old, new in release.common_fields(release.last):
         has_bytes = "bytes" in str(old.type) and "bytes" in str(new.type)
         # `text_bytes` lists the fields whose bytes Pydantic stores as text, so this asks whether that has changed.
         if has_bytes and (old.name in release.last.text_bytes) != (new.name in release.own.text_bytes):
             change = "msgspec stores bytes as base64, and Pydantic as text"
-            finding = SchemaFinding(new.path, Harm.MEANING, change, MIGRATE)
-            yield SchemaRisk(finding, new.field, release.predicates(new.path).has_text)
+        elif has_bytes and then and now and then.encodings(old.name) != now.encodings(new.name):
+            change = "Pydantic would decode its bytes in another way"
+        else:
+            continue
+        finding = SchemaFinding(new.path, Harm.MEANING, change, MIGRATE, is_silent=True)
+        yield SchemaRisk(finding, new.field, release.predicates(new.path).has_text)

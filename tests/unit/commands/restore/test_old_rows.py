@@ -126,3 +126,22 @@ def test_the_record_in_a_default_may_have_gained_a_field():
         return [NAME, ("home", record, record())]
 
     assert not findings(b'{"name":"a"}', home(), home(("zip", str, "")))
+
+
+def test_a_fingerprint_counts_only_as_far_as_both_releases_have_recorded_it():
+    def cut_at_8(user):
+        user.name = user.name[:8]
+
+    def cut_at_4(user):
+        user.name = user.name[:4]
+
+    def found(then, now):
+        check = OldRowCheck(then, now, ())
+        check.add(KEY, key_path_of(KEY), b'{"name":"a"}')
+        return "".join(check.findings())
+
+    first, second = ([NAME, ("__post_init__", hook)] for hook in (cut_at_8, cut_at_4))
+    assert "its validators have changed" in found(registry(first), registry(first, second))
+    of_0_12_0 = registry(first)
+    of_0_12_0.entries[0].code_details = None
+    assert not found(of_0_12_0, registry(first))

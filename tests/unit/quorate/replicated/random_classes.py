@@ -47,7 +47,7 @@ RULES = {
     "Decimal": ["round(V, 2)", "need(V, V > 0)"],
     "datetime": ["V.replace(microsecond=0)", "V.replace(tzinfo=V.tzinfo or UTC)", "need(V, V.tzinfo)"],
 }
-LIMITS = {"int": "ge=0", "float": "le=100", "str": "max_length=8"}
+LIMITS = {"Decimal": "decimal_places=2", "int": "ge=0", "float": "le=100", "str": "max_length=8"}
 HOLDERS = ["{}", "{}", "{}", "{} | None", "list[{}]", "dict[str, {}]"]
 HOOKS = {
     "attrs": "def __attrs_post_init__(self):",
@@ -128,7 +128,7 @@ class Program:
 
     def _line(self, column):
         kind = column.type if column.type in VALUES else column.name.upper()
-        if column.limit:
+        if column.limit and (self.kind == "pydantic" or column.type != "Decimal"):
             kind = (
                 f"Annotated[{kind}, {'pydantic.Field' if self.kind == 'pydantic' else 'msgspec.Meta'}({column.limit})]"
             )
@@ -264,6 +264,27 @@ def change_validator(program, column):
     if column.type not in RULES or column.holder != "{}" or program.kind not in HOOKS:
         return None
     column.rule = program.rng.choice(RULES[column.type])
+    return [column]
+
+
+def edit_constant(program, column):
+    if column.type != "str" or column.holder != "{}" or program.kind not in HOOKS:
+        return None
+    column.rule = f"V[:{program.rng.choice([2, 6, 100, 200])}]"
+    return [column]
+
+
+def add_filled_field(program, _):
+    if program.kind not in HOOKS:
+        return None
+    program.columns.append(Column(f"f{next(program.names)}", "int", default="0", rule="V or 100"))
+    return program.columns[-1:]
+
+
+def edit_filler(program, column):
+    if not column.rule.startswith("V or"):
+        return None
+    column.rule = program.rng.choice([rule for rule in ("", "V or 100", "V or 250") if rule != column.rule])
     return [column]
 
 

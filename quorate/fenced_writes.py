@@ -15,6 +15,7 @@ can only read the guards just before we send the write, so a lock that is lost i
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -82,6 +83,14 @@ def _fences_for(write: kv.Txn, holder: object) -> list[WriteFence]:
     around: list[WriteFence | None] = [*HOLDS.get(), WORK.get()]
     own = [fence for fence in around if fence and fence.client is holder and fence.applies()]
     return [fence for fence in own if fence.comparison not in write.when]
+
+
+def only_reads(command: bytes) -> bool:
+    """Whether an encoded write is in fact a transaction that only reads."""
+    with suppress(msgspec.ValidationError):
+        write = _decode(command)
+        return isinstance(write, kv.Txn) and _only_reads(write.then + write.otherwise)
+    return False
 
 
 def _only_reads(operations: list[kv.Op]) -> bool:

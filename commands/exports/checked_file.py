@@ -79,6 +79,11 @@ class CheckedFile:
         """The number, key, value and `is_verbatim` of each line, in the order of the file."""
         return self._run("SELECT line, key, value, is_verbatim FROM rows ORDER BY rowid")
 
+    def may_have_lost_value(self, row: ExportRow) -> bool:
+        """Whether a row's line has `"value": null`, as it does after a filter has removed its "text" or "base64"."""
+        query = "SELECT is_verbatim FROM rows WHERE key = ?"
+        return row.value == b"null" and self._run(query, (row.key,)).fetchone() != (1,)
+
     def set_value(self, key: str, value: bytes) -> None:
         """Give a row another value."""
         self._run("UPDATE rows SET value = ? WHERE key = ?", (value, key))

@@ -5,30 +5,36 @@ keys under `replicated/room/lobby/`. It spares the *counters*, which are the hig
 last id of each topic, so that no key or id is handed out twice.
 
 The deletion is no transaction, but a few of etcd's commands that delete a range. `_Deletion` chooses them one by one,
-and `_DeleteInstance` sends them, from a thread or from a task.
+and `_DeleteInstance` sends them, from a thread or from a task. Each command carries the guards of the caller's locks
+and claim (calls/guards.py). A cluster at level 11 refuses that, so there we ask for the guards before each command.
 """
 
 from __future__ import annotations
 
 import asyncio
 import time
-from typing import Final
+from typing import Final, TypeAlias
 
 from quorate.bookmarks import doubt_bookmarks
 from quorate.client import Client
-from quorate.held_locks import HOLDS
-from quorate.replicated.calls.fence import current_guard
+from quorate.errors import LeaseLost
+from quorate.replicated.calls.call import Invocation
+from quorate.replicated.calls.fence import needs_cluster_id
+from quorate.replicated.calls.guards import CLAIM_LOST, LOCK_LOST, Guard
 from quorate.replicated.classes import Replicated, backend_of
 from quorate.replicated.instances import refuse_in_method
 from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages.keys import key_bytes, prefix_span
 from storage.kv.messages.layout import INDEXES, KEY_COUNTERS
-from storage.kv.messages.protocol import Failed, encode
+from storage.kv.messages.protocol import Answered, Failed, FencedDelete, Get, Txn, encode
 from transport.client.errors import ClientError, OutcomeUnknown, Refused
+from transport.frozen_texts import UNKNOWN_TAG
 from transport.protocol import ForStore
 from transport.util.decoding import Decode, decoder
 
-_decode_step: Decode[etcd.DeleteStep | etcd.Refusal | Failed] = decoder(etcd.DeleteStep | etcd.Refusal | Failed)
+_Answer: TypeAlias = etcd.DeleteStep | etcd.Refusal | Failed | Answered
+_decode_step: Decode[_Answer] = decoder(_Answer)
+_UNKNOWN: Final = UNKNOWN_TAG.format(FencedDelete.__struct_config__.tag)
 
 
 class _DeleteInstance:
@@ -39,11 +45,14 @@ class _DeleteInstance:
     Other calls see either the whole instance or an empty instance, never a part of it. Once the deletion has started,
     the servers finish it even if your process exits. You can keep using the object afterwards, and it starts out empty.
     Only the counters of `Table.add` and the last ids of topics are kept, so that no key or id is handed out twice.
+
+    Inside a lock, a singleton or a job that has been lost, it raises LeaseLost and deletes nothing.
     """
 
     def __call__(self, instance: Replicated) -> None:
         deletion = _Deletion(instance)
         deletion.backend.check_blocking("`await delete_instance.aio(...)`")
+        deletion.find_guards()
         assert not isinstance(deletion.client, Client), "the backend has refused a Client"
         while not deletion.is_done:
             with deletion:
@@ -57,6 +66,10 @@ class _DeleteInstance:
         if not isinstance(deletion.client, Client):
             await asyncio.to_thread(self, instance)
             return
+        if needs_cluster_id(deletion.client):  # That takes a request, for which `find_guards` would block.
+            await asyncio.to_thread(deletion.find_guards)
+        else:
+            deletion.find_guards()
         while not deletion.is_done:
             with deletion:
                 deletion.note(await deletion.client.propose(deletion.command()))
@@ -87,12 +100,6 @@ class _Deletion:
 
     def __init__(self, instance: Replicated) -> None:
         refuse_in_method("delete_instance")
-        # Raise LeaseLost if the caller knows that it has lost its singleton's lock, its job's claim, or any other lock
-        # that it is inside (`HOLDS`). We have to check here, because the servers cannot check a lock for such a
-        # command.
-        current_guard()
-        for hold in HOLDS.get():
-            hold.check()
         self.backend = backend = backend_of(instance, "delete_instance")
         self.client = backend.client
         instance_start, self._end = prefix_span(key_bytes(backend.prefix))
@@ -108,13 +115,40 @@ class _Deletion:
         self.is_done = False
         self.pause_s = 0.0
         """How long the caller has to wait before the next command."""
+        self._guards: list[Guard] = []
+        self._knows_fences = True
+        """Whether the cluster may know `FencedDelete`."""
+        self._has_asked = False
+        """For a cluster that does not, whether it has confirmed the guards since the last delete."""
+
+    def find_guards(self) -> None:
+        """Note the caller's locks and claim, or raise LeaseLost if it already knows that one of them is lost."""
+        guard = self.backend.guard_of(Invocation(lambda _: None, "delete_instance", is_query=False, is_built_in=True))
+        self._guards = [*guard.with_outer()] if guard else []
 
     def command(self) -> bytes:
-        return ForStore(encode(etcd.DeleteRangeRequest(self._start, self._end)))
+        # A job may delete its own instance, and with it its claim. And a lock that was released guards nothing.
+        self._guards = [
+            guard
+            for guard in self._guards
+            if (guard.applies is None or guard.applies())
+            and not (self._has_begun and guard.key.startswith(self.backend.prefix))
+        ]
+        when = [guard.comparison for guard in self._guards]
+        if not when or self._has_asked or self._start == self._end:
+            return ForStore(encode(etcd.DeleteRangeRequest(self._start, self._end)))
+        if self._knows_fences:
+            return ForStore(encode(FencedDelete(when, self._start, self._end)))
+        return ForStore(encode(Txn(when, [Get(when[0].key)], [])))
 
     def note(self, answer: bytes) -> None:
         """Take the answer to `command`, and choose the next range."""
         step = _decode_step(answer)
+        self._has_asked = isinstance(step, Answered) and step.succeeded
+        if isinstance(step, Answered):
+            if not step.succeeded and all(guard.applies is None or guard.applies() for guard in self._guards):
+                raise LeaseLost(CLAIM_LOST if self._guards[0].revision is None else LOCK_LOST)
+            return
         if not isinstance(step, etcd.DeleteStep):
             raise Refused(f"cannot delete the instance: {step.message}")
         # `step.next` is the key from which to go on, or empty if the current range is gone.
@@ -138,10 +172,15 @@ class _Deletion:
     def __enter__(self) -> None:
         pass
 
-    def __exit__(self, _: object, error: BaseException | None, __: object) -> None:
+    def __exit__(self, _: object, error: BaseException | None, __: object) -> bool:
         doubt_bookmarks()
+        # Either the store has refused the command, or a server of 0.12.0 could not check a key file's rights in it.
+        if isinstance(error, Refused) and _UNKNOWN in str(error):
+            self._knows_fences = False
+            return True
         if self._has_begun and isinstance(error, ClientError):
             raise OutcomeUnknown(
                 "the deletion has started and the servers will continue it, but they did not confirm that it has "
                 "finished"
             ) from error
+        return False

@@ -103,7 +103,7 @@ def _new_block(handle: Replicated, backend: Backend, opener: FrameType) -> Itera
     # A batch works on calls, so the block poses as the call of a command whose method nobody runs.
     invocation = Invocation(_never_run, label, is_query=False)
     call, batch = _begin(backend, invocation, opener)
-    rows = _BlockRows(call.transaction, backend.prefix, label, profile, opener)
+    rows = _BlockRows(call.transaction, backend, label, profile, opener)
     # The program's `tx` loses the rows at the end, so that it stays usable after `with transaction(shop) as shop`.
     state = _with_rows(handle, rows)
     # The object in RUNNING must keep them, so it is a second one. A task that the block has started may find it in its
@@ -115,7 +115,7 @@ def _new_block(handle: Replicated, backend: Backend, opener: FrameType) -> Itera
     try:
         with block_at_bookmark(backend, call):  # After the commit, this advances the caller's bookmark, if it has one.
             RUNNING.set(running)
-            OPEN_BLOCK.set(rows)  # `client.lock` now refuses to be taken (quorate/held_locks.py).
+            OPEN_BLOCK.set(rows)  # `client.lock` and writes of `client.kv` are now refused (quorate/held_locks.py).
             yield state
             _commit(backend, invocation, call, batch, rows)
     except BaseException as error:
@@ -193,10 +193,13 @@ class _BlockRows(Rows):
     another thread or process, and in a context whose running transaction is not this block.
     """
 
-    def __init__(self, run: Transaction, scope: str, label: str, profile: MethodProfile, opener: FrameType) -> None:
+    def __init__(
+        self, run: Transaction, backend: Backend, label: str, profile: MethodProfile, opener: FrameType
+    ) -> None:
         # Prefetching looks for keys among a method's arguments. For a block, the caller's variables take their place.
         variables = tuple(filter(_may_hold_keys, opener.f_locals.values()))
-        super().__init__(run, scope, query=None, profile=profile, arguments=variables)
+        super().__init__(run, backend.prefix, query=None, profile=profile, arguments=variables)
+        self.client = backend.client
         # `run.runs_once` only forbids a second run. This has the rows record from the start what an ordinary run would
         # get by running again: which objects have fields that this release does not know.
         self.avoid_second_run()

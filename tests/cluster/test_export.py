@@ -26,6 +26,7 @@ from quorate import (
     delete_instance,
     query,
 )
+from quorate.testing import Servers
 from storage.backup.chain import moment_text
 from storage.kv.messages.claim_protocol import Claim
 from storage.kv.messages.commit_protocol import TimedCommit
@@ -764,3 +765,18 @@ def test_long_lists_are_deleted_imported_and_restored(cluster, tmp_path):
         assert [market.with_code(code) for code in ("C24.999", "c3.500", "c3.0")] == [[24], [99], []]
         counts(server, "restore", backup, "--replace")
         assert market.with_code("C3.500") == [3]
+
+
+def test_a_null_that_may_come_from_a_filter_overwrites_nothing(tmp_path):
+    def run(*words):
+        assert (done := typed(*map(str, words), "--address", servers.addresses[0])).code == 0, done
+
+    file = tmp_path / "keys.jsonl"
+    with Servers() as servers, SyncClient(*servers.addresses, timeout_s=60) as client:
+        client.kv.put_many({"motd": "Hello", "none": "null"})
+        run("export", file)
+        client.kv.put("none", "1")
+        run("import", file, "--overwrite")
+        file.write_text('{"key":"motd","value":null}\n{"key":"of 0.12.0","value":null}\n')
+        run("import", file, "--overwrite")
+        assert [client.kv.get(key).value for key in ("motd", "none", "of 0.12.0")] == [b"Hello", b"null", b"null"]

@@ -24,7 +24,7 @@ from decimal import Decimal
 from enum import StrEnum
 from pathlib import Path
 from uuid import UUID, uuid4
-from quorate import Topic
+from quorate import Counters, Topic
 """
 TABLE = "Table[int, Row]"
 IMPORTING = ["", "lazy "] if sys.version_info >= (3, 15) else [""]
@@ -899,6 +899,42 @@ def test_a_report_that_has_never_written_may_lag_behind_and_have_validators_of_i
     site.remove()
     report = Release(site.load(f"phone: str = ''\n{LOWER}", cls="Report"), site.client)
     assert report.ask("app.rows[1].phone") == "555"
+
+
+@pytest.mark.parametrize("options", ["", "unique=['name']"])
+def test_another_program_creates_no_row_in_a_table_that_the_application_lets_expire(site, options):
+    def script():
+        return site.deploy(rows=f"{TABLE} = Table({options})" if options else TABLE, cls="Script")
+
+    app = site.deploy(rows=f"{TABLE} = Table(expiring=True, {options})")
+    app.do("for key in 1, 2: app.rows.set(key, Row(str(key)), ttl_s=600)")
+    other = script()
+    for write in "app.rows[3] = Row('Cy')", "app.rows.add(Row('Cy'))", "app.rows.setdefault(3, Row('Cy'))":
+        with pytest.raises(TypeError, match="the class App declares that table as expiring"):
+            other.do(write)
+    other.do("app.rows[1].name = 'Ann'").do("app.rows.set(1, Row('Anna')); del app.rows[2]")
+    assert app.ask("[row.name for row in app.rows.values()]") == ["Anna"]
+    site.run("export", file := site.folder / "rows.jsonl", "--prefix", f"replicated/{site.name}/default/rows/")
+    assert '"expires"' in file.read_text()
+    # The application follows its own declaration, and the script then follows too.
+    site.deploy(rows=f"{TABLE} = Table({options})" if options else TABLE).do("app.rows[3] = Row('Cy')")
+    script().do("app.rows[4] = Row('Di')")
+
+
+def test_expiring_counters_bind_a_script_and_a_script_does_not_bind_the_application(site):
+    expiring = "Counters[int] = Counters(ttl_s=600)"
+    site.deploy(rows=expiring, own="calls: Counters[int]").do("app.rows[1].add()")
+    script = site.deploy(rows="Counters[int]", own=f"calls: {expiring}", cls="Script").do("app.rows[1].add()")
+    with pytest.raises(TypeError, match="cannot create a row"):
+        script.do("app.rows[2].add()")
+    site.deploy(rows=expiring, own="calls: Counters[int]").do("app.calls[1].add()")
+
+
+def test_a_renamed_application_may_later_give_up_an_expiry(site):
+    for cls in "Old", "App":
+        site.deploy(rows=f"{TABLE} = Table(expiring=True)", cls=cls)
+    for key in 1, 2:
+        site.deploy().do(f"app.rows[{key}] = Row('Ann')")
 
 
 def in_block(release):

@@ -548,6 +548,13 @@ def with_counters(run: Callable[[int, Plain], Plain]) -> None:
         revision = run(0, ["txn", [], [["get", changed]], []])[2] - number % 3
 
 
+def with_fenced_deletes(run: Callable[[int, Plain], Plain]) -> None:
+    """Deletes of a range whose lock is held, has a new holder, or is compared with a value of the wrong type."""
+    token = run(0, ["put_many", ["fence", "fenced/a", "fenced/b"], [b"", b"1", b"2"]])[1]
+    for operand in token - 1, b"", token:
+        run(0, ["fenced_delete", [["fence", "revision", "==", operand]], b"fenced/", b"fenced0"])
+
+
 SCENARIOS = (
     (4, at_level_4),
     (4, with_deadlines),
@@ -569,6 +576,7 @@ SCENARIOS = (
     (11, with_unique_rules),
     (11, with_restored_instance),
     (12, with_counters),
+    (12, with_fenced_deletes),
     (4, with_indexes),
 )
 """Each with its first level. `with_indexes` comes last, because it leaves a build unfinished for the snapshot."""

@@ -61,13 +61,8 @@ class Fence:
 
     @property
     def comparison(self) -> Compare:
-        """The guard as a condition for `client.kv.txn`.
-
-        A lock's key must have its token, and a claim's key must exist.
-        """
-        if self.guard.revision is None:
-            return Compare(self.guard.key, "revision", ">", 0)
-        return Compare(self.guard.key, "revision", "==", self.guard.revision)
+        """The guard as a condition for `client.kv.txn`."""
+        return self.guard.comparison
 
     def applies(self) -> bool:
         """Whether it still fences writes, which a fence always does.

@@ -17,6 +17,7 @@ from typing import Final, NamedTuple
 from quorate.errors import LeaseLost
 from quorate.replicated.transactions.transaction import Transaction
 from quorate.replicated.transactions.working_set import WorkingSet
+from storage.kv.messages.protocol import Compare
 
 LOCK_LOST: Final = "the lock that protects this call is no longer held, so nothing was written"
 CLAIM_LOST: Final = "the handler that made this call no longer has its item, so nothing was written"
@@ -35,6 +36,13 @@ class Guard(NamedTuple):
 
     None means always.
     """
+
+    @property
+    def comparison(self) -> Compare:
+        """The guard as a condition of a transaction. A lock's key must have its token, and a claim's key must exist."""
+        if self.revision is None:
+            return Compare(self.key, "revision", ">", 0)
+        return Compare(self.key, "revision", "==", self.revision)
 
     def with_outer(self) -> Iterator[Guard]:
         """This guard and those around it."""

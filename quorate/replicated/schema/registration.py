@@ -138,6 +138,7 @@ def _updated(declared: ClassSchema, old: SchemaVersion, registry: Registry) -> S
     new = replace(own, reads=replace(own.facts, defaults=_defaults_for(declared, old, registry)))
     new.removed = registry.removed_by(old)
     new.turn = old.turn
+    new.expiring = dict.fromkeys(old.expiring, False) | own.expiring
     new.codes = [*dict.fromkeys([*old.codes, *own.codes])][-_SOURCE_DIGESTS_MAX:]
     new.leeway = sorted({*(old.leeway or ()), *(own.leeway or ())})
     # The application's own file may also be run as a script, which must not turn its entry into that of another

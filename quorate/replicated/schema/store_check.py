@@ -110,6 +110,9 @@ class StoreCheck:
         # A record that replaces another keeps the stored fields that the class does not know, because they may be a
         # newer release's. This tells the codecs which of those fields were removed instead, and must not be kept.
         note_removed_fields(declared, registry)
+        expiring = registry.expiring_for(declared.entry)
+        for table, codec in declared.codecs.items():
+            codec.expiring_in = expiring.get(table, "")
         # A unique value that Quorate does not keep unique passes if it is not new, but each start warns of it.
         if is_starting and not self._store.is_stale:
             for finding in declared.unenforced:

@@ -7,7 +7,7 @@ The reason is that an expiry belongs to a row, so a new row has none unless its 
 could create a row, a login would last for ever after `sessions[new] = sessions.pop(old)`. So would a session that
 expires just before a request saves it.
 
-Only this view enforces the rule. The declaration is not stored, and no server knows of it.
+No server knows of the rule. Another program that lacks the declaration finds it in the registry, and creates no row.
 """
 
 from __future__ import annotations

@@ -550,9 +550,10 @@ def with_counters(run: Callable[[int, Plain], Plain]) -> None:
 
 def with_fenced_deletes(run: Callable[[int, Plain], Plain]) -> None:
     """Deletes of a range whose lock is held, has a new holder, or is compared with a value of the wrong type."""
-    token = run(0, ["put_many", ["fence", "fenced/a", "fenced/b"], [b"", b"1", b"2"]])[1]
-    for operand in token - 1, b"", token:
-        run(0, ["fenced_delete", [["fence", "revision", "==", operand]], b"fenced/", b"fenced0"])
+    for _ in range(25):
+        token = run(0, ["put_many", ["fence", "fenced/a", "fenced/b"], [b"", b"1", b"2"]])[1]
+        for operand in token - 1, b"", token:
+            run(0, ["fenced_delete", [["fence", "revision", "==", operand]], b"fenced/", b"fenced0"])
 
 
 SCENARIOS = (

@@ -65,7 +65,7 @@ def filled_field_risks(release: NewRelease) -> Iterator[SchemaRisk]:
     for old, new in release.common_fields(release.last):
         if new.record and (release.has_edited_filler(old, new) or _may_have_lost_filler(release, old, new)):
             change = "the code that fills it in has changed, and a row lacks it"
-            advice = _advice_for_default(release, new).replace("the old default", "the old code")
+            advice = _advice_for_default(release, new, keep="the old code")
             finding = SchemaFinding(new.path, Harm.MEANING, change, advice, is_of_default=True)
             yield SchemaRisk(finding, new.field, release.predicates(new.path).lacks_field)
 
@@ -149,23 +149,24 @@ def _new_default(release: NewRelease, before: Any, after: Any, place: Place) -> 
     )
 
 
-def _advice_for_default(release: NewRelease, place: Place) -> str:
+def _advice_for_default(release: NewRelease, place: Place, keep: str = "the old default") -> str:
     """The advice for a default that rows still read."""
     kind = release.shape.fields[place.field].kind
     config = getattr(release.declared.records.get(place.record), "__struct_config__", None)
+    if_varying = f"If it is meant to differ between machines or deploys, accept {place.path}:varies"
     if config and config.omit_defaults:
-        advice = "keep the old default, because omit_defaults never stores it"
-    elif kind == "Table":
-        advice = "keep the old default until change_rows(..., name=None) has stored it in all rows"
+        return f"keep {keep}, because omit_defaults never stores it. {if_varying}"
+    if kind == "Table":
+        advice = "until change_rows(..., name=None) has stored it in all rows"
     elif kind == "Queue":
-        advice = "keep the old default until the jobs without this field are done, including the failed ones"
+        advice = "until the jobs without this field are done, including the failed ones"
     elif kind == "Topic":
-        advice = "keep the old default until the messages without this field have expired"
+        advice = "until the messages without this field have expired"
     elif place.record:
-        advice = f"keep the old default until a command has stored it in {place.field} in each instance"
+        advice = f"until a command has stored it in {place.field} in each instance"
     else:
-        advice = "keep the old default until a command has assigned the field in each instance"
-    return f"{advice}. If it is meant to differ between machines or deploys, accept {place.path}:varies"
+        advice = "until a command has assigned the field in each instance"
+    return f"keep {keep} {advice}. {if_varying}"
 
 
 def new_factory_risks(release: NewRelease) -> Iterator[SchemaRisk]:

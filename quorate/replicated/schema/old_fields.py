@@ -1,8 +1,9 @@
 """Finds the old fields that would make a class's commands fail, for `check_shape`.
 
 A stored field stays in its row until the class drops it. If a validator turns `name` into `first` whenever a row has a
-`name`, a new `first` would not read back, so the command that assigns it is refused (encoding/merged_rows.py). To tell
-the user before that, we put each old field of the samples beside what the class writes, and ask the same question.
+`name`, a new `first` would not read back, so the command that assigns it is refused
+(quorate/replicated/encoding/merged_rows.py). To tell the user before that, we put each old field of the samples beside
+what the class writes, and ask the same question.
 """
 
 from __future__ import annotations

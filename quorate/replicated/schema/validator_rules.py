@@ -47,7 +47,7 @@ def validator_risks(release: NewRelease, of_types: list[SchemaRisk]) -> Iterator
         names = ", ".join(sorted({validator.name for validator in release.declared.validators[field]})) or "none"
         tests, advice = release.predicates(field), repair_advice(release.shape.fields[field].kind)
         change = f"its validators ({names}) have changed{OR_PYTHON}"
-        shown = change.replace(" have changed", " or its options have changed")
+        shown = f"its validators ({names}) or its options have changed{OR_PYTHON}"
         failure, conversion = (
             SchemaFinding(field, harm, f"{change}, {effect}", advice, is_of_table=True, shown_as=f"{shown}, {effect}")
             for harm, effect in _EFFECTS.items()

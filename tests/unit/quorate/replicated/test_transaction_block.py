@@ -1,6 +1,7 @@
 """A `transaction` block runs once, and raises Conflict only for a rival, in memory as with a server."""
 
 import asyncio
+import contextvars
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
@@ -253,7 +254,7 @@ def test_a_lost_lock_refuses_a_block(client, shop, monkeypatch):
             tx.bump("held")
         with pytest.raises(LeaseLost), transaction(shop) as tx:  # noqa: PT012
             tx.bump("lost")
-            client.kv.delete(lock.key)
+            contextvars.Context().run(client.kv.delete, lock.key)  # This stands for another process.
     assert shop.all() == {"held": 1}
 
 

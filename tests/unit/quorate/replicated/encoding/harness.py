@@ -6,6 +6,15 @@ from quorate import change_rows
 from tests.unit.quorate.replicated.sites import site_of
 
 KEY = "replicated/site/default/users/a"
+CONVERSIONS = {
+    "always": ("ignore", "if 'name' in data: data['first'] = data.pop('name')", ["Anna", ""]),
+    "if empty": ("ignore", "data['first'] = data.get('first') or data.get('name', '')", [""]),
+    "forbidden": ("forbid", "if 'first' not in data: data['first'] = data.pop('name')", ["Ann", "Anna", ""]),
+    "if missing": ("ignore", "if 'first' not in data: data['first'] = data.pop('name')", []),
+    "as advised": ("ignore", "data.setdefault('first', data.pop('name', ''))", []),
+    "forbidden, as advised": ("forbid", "data.setdefault('first', data.pop('name', ''))", []),
+}
+"""The model's `extra`, its validator, and the values of `first` that cannot be stored beside the `name` "Ann"."""
 
 
 class OneRow:

@@ -12,6 +12,7 @@ import pytest
 
 from quorate import Queue, Replicated, Table, command
 from quorate.replicated.transactions.transaction import Transaction
+from tests.unit.quorate.replicated.encoding.harness import CONVERSIONS
 
 T = TypeVar("T")
 PREFIX = "replicated/shop/default/"
@@ -241,17 +242,6 @@ def test_another_member_of_a_union_inherits_nothing() -> None:
 
     shop = Shop(Card | Packed, k=["card", 7, 8, 9])
     assert shop.run("rows['k'] = Packed(1)") == {"k": ["Packed", 1, 0]}
-
-
-CONVERSIONS = {
-    "always": ("ignore", "if 'name' in data: data['first'] = data.pop('name')", ["Anna", ""]),
-    "if empty": ("ignore", "data['first'] = data.get('first') or data.get('name', '')", [""]),
-    "forbidden": ("forbid", "if 'first' not in data: data['first'] = data.pop('name')", ["Ann", "Anna", ""]),
-    "if missing": ("ignore", "if 'first' not in data: data['first'] = data.pop('name')", []),
-    "as advised": ("ignore", "data.setdefault('first', data.pop('name', ''))", []),
-    "forbidden, as advised": ("forbid", "data.setdefault('first', data.pop('name', ''))", []),
-}
-"""The model's `extra`, its validator, and the values of `first` that cannot be stored beside the `name` "Ann"."""
 
 
 @pytest.mark.parametrize("first", ["Ann", "Anna", ""])

@@ -4,8 +4,8 @@ Suppose that a class has an instance for each tenant. While only a few tenants h
 own tenant's batcher. When hundreds have one call each, those batchers would send hundreds of commits, so the calls join
 the *mixed* batcher instead, and share their requests (mixed_batches.py).
 
-The runner asks `batcher_for` for each new call, and `own` for a call that a mixed batch must not take or has handed
-back. After an instance has caused trouble, `keep_apart` sends its calls to its own batcher for a while.
+The runner asks `batcher_for` for each new call, and `own` for a call that a mixed batch must not take, or that has been
+handed back or moved. After an instance has caused trouble, `keep_apart` sends its calls to its own batcher for a while.
 
 An instance is named by its *scope*, which is the prefix of its keys.
 """
@@ -17,6 +17,7 @@ from typing import Any, Final
 
 from quorate.replicated.calls.loop_batcher import LoopBatcher
 from quorate.replicated.calls.mixed_batches import APART_S, MixedLoopBatcher, MixedThreadBatcher, drop_oldest
+from quorate.replicated.calls.obstacles import Obstacles
 from quorate.replicated.calls.thread_batcher import SHARING_S, ThreadBatcher
 
 _MIXED_KINDS: Final[dict[type, Any]] = {ThreadBatcher: MixedThreadBatcher, LoopBatcher: MixedLoopBatcher}
@@ -33,9 +34,9 @@ class ClassBatchers[B: (ThreadBatcher, LoopBatcher)]:
     home: The event loop of the tasks, the gevent hub of the greenlets, or None for plain threads.
     """
 
-    def __init__(self, kind: type[B], prefix: str, timeout_s: float, home: Any) -> None:
+    def __init__(self, kind: type[B], prefix: str, timeout_s: float, obstacles: Obstacles, home: Any) -> None:
         self._kind: type[B] = kind
-        self._timeout_s, self._home = timeout_s, home
+        self._timeout_s, self.obstacles, self._home = timeout_s, obstacles, home
         self._own: dict[str, B] = {}
         """The batchers of single instances, by scope. One that is dropped from here finishes its calls all the same."""
         self._latest: dict[str, B] = {}
@@ -44,7 +45,7 @@ class ClassBatchers[B: (ThreadBatcher, LoopBatcher)]:
         """Until when calls go to the mixed batcher, or 0 if they do not."""
         self._apart_until: dict[str, float] = {}
         """By scope, until when an instance's calls go to its own batcher even in a crowd."""
-        mixed = _MIXED_KINDS[kind](prefix, timeout_s, home)
+        mixed = _MIXED_KINDS[kind](prefix, timeout_s, obstacles, home)
         mixed.keep_apart = self.keep_apart
         self._mixed: B = mixed
 
@@ -78,7 +79,7 @@ class ClassBatchers[B: (ThreadBatcher, LoopBatcher)]:
         # `batcher_for` does not renew the latest ones in this way, so one of those may be missing from `_own`.
         batcher = self._own.pop(scope, None) or self._latest.get(scope)
         if batcher is None:
-            batcher = self._kind(scope, self._timeout_s, self._home)
+            batcher = self._kind(scope, self._timeout_s, self.obstacles, self._home)
         self._own[scope] = batcher
         drop_oldest(self._own)
         return batcher

@@ -44,6 +44,7 @@ def _contested_key(call: MethodCall, contested: list[Range]) -> str:
     reads = [*map(range_of, [*run.exact_reads(), *run.guessed]), *run.read_spans, *run.counted]
     for spans in (reads, map(range_of, [*run.bounds, *run.writes])):
         if keys := {start for start, end in spans if overlaps(contested, start, end)}:
+            call.contested_keys = keys
             return call.contested if call.contested in keys else min(keys)
     for lookups in run.indexes.values():
         if any(overlaps(contested, start, end) for start, end, _ in lookups.spans + lookups.counts):

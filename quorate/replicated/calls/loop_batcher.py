@@ -22,6 +22,7 @@ from quorate.replicated.calls.batchers import BATCH_CALLS_MAX, TICK_S, BaseBatch
 from quorate.replicated.calls.call import MethodCall
 from quorate.replicated.calls.fetcher import InstanceCache
 from quorate.replicated.calls.links import LoopLink
+from quorate.replicated.calls.obstacles import Obstacles
 from quorate.sync_client import AnyClient
 from transport.client.errors import ClientError
 
@@ -38,8 +39,8 @@ class LoopBatcher(BaseBatcher):
     BUSY_INSTANCES_MAX: ClassVar = 4
     """With more busy instances of a class, mixed batches get more done (mixed_batches.py)."""
 
-    def __init__(self, scope: str, timeout_s: float, loop: asyncio.AbstractEventLoop) -> None:
-        super().__init__(scope, timeout_s)
+    def __init__(self, scope: str, timeout_s: float, obstacles: Obstacles, loop: asyncio.AbstractEventLoop) -> None:
+        super().__init__(scope, timeout_s, obstacles)
         self.long_calls = asyncio.Semaphore(LONG_CALLS_MAX)
         """Limits how many long calls have a thread at once. The runner takes it."""
         self.open_calls: dict[MethodCall, None] = {}

@@ -32,6 +32,7 @@ from quorate.replicated.calls.batchers import TICK_S, BaseBatcher, blame
 from quorate.replicated.calls.call import CallOutcome, Handoff, MethodCall, WaitClock
 from quorate.replicated.calls.fetcher import InstanceCache
 from quorate.replicated.calls.links import LocalLink, blocking_link
+from quorate.replicated.calls.obstacles import Obstacles
 from quorate.replicated.calls.single_fetch import SingleFetchQuery
 from quorate.sync_client import SyncClient, run_at_once
 from transport.system.greenlets import stay_in_process, wait_in_process
@@ -55,8 +56,8 @@ class ThreadBatcher(BaseBatcher):
     BUSY_INSTANCES_MAX: ClassVar = DIRECT_CALLS_MAX
     """With more busy instances of a class, mixed batches get more done (mixed_batches.py)."""
 
-    def __init__(self, scope: str, timeout_s: float, hub: Any) -> None:
-        super().__init__(scope, timeout_s)
+    def __init__(self, scope: str, timeout_s: float, obstacles: Obstacles, hub: Any) -> None:
+        super().__init__(scope, timeout_s, obstacles)
         self._hub, self._pid = hub, os.getpid()
         self._lone_caller = 0
         """The id of the thread that is driving a batch of just its own call, or 0."""

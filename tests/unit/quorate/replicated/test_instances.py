@@ -329,7 +329,7 @@ async def test_a_deletion_beyond_the_limit_waits_for_its_turn(large: Stepping, m
 async def test_a_call_that_times_out_names_the_deletion(large: Stepping) -> None:
     large.store.has_scheduler = True  # Nobody takes the steps.
     large.store.apply(kv.encode(etcd.DeleteRangeRequest(b"replicated/room/a/", b"replicated/room/a0")))
-    with pytest.raises(NoLeader, match="still deleting an instance"):
+    with pytest.raises(NoLeader, match="keys of the instance 'a' of room are being deleted"):
         await Room.on(Stepping(large.store, timeout_s=0.5), "a").texts.aio()
 
 

@@ -176,28 +176,51 @@ def test_the_threads_of_many_instances_run_a_slow_method_side_by_side(quorate_se
     assert 0 < mixed.call_count < 30
 
 
-def test_a_method_that_stays_slow_is_tried_in_a_batch_ever_less_often(monkeypatch):
-    """Each trial makes the callers of a batch wait for several runs."""
-    now, took_s, slow_methods = 0.0, 0.05, {}
-    monkeypatch.setattr(mixed_batches, "monotonic", lambda: now)
-    monkeypatch.setattr(mixed_batches, "_profile_of", lambda call: "hash_password")
+class _Timed:
+    """Runs one method in mixed batches of threads, with a clock and durations that the test chooses."""
 
-    def run(batch, call, pending):
-        call.running_s += took_s
+    def __init__(self, monkeypatch):
+        self.now, self.slow_runs = 0.0, {}
+        monkeypatch.setattr(mixed_batches, "monotonic", lambda: self.now)
+        monkeypatch.setattr(mixed_batches, "_profile_of", lambda call: "hash_password")
+        monkeypatch.setattr(MixedBatch, "_run", self._run)
+
+    def _run(self, call, pending):
+        call.running_s += call.takes_s
         return True
 
-    def is_tried():
+    def is_tried(self, took_s):
+        """Whether a batch of its own runs the method."""
         batch = object.__new__(mixed_batches._MixedThreadBatch)
-        batch.slow_methods, batch.slow_runs = slow_methods, {}
-        return any([batch._run(Mock(running_s=0.0), None) for _ in range(4)])  # noqa: C419 - all of them must run
+        batch._slow_runs = self.slow_runs
+        return batch._run(Mock(running_s=0.0, takes_s=took_s), None)
 
-    monkeypatch.setattr(MixedBatch, "_run", run)
-    trials = []
-    for now in range(400):
-        if is_tried():
-            trials.append(now)
+
+def test_a_method_that_stays_slow_is_tried_in_a_batch_ever_less_often(monkeypatch):
+    """Each trial makes the callers of a batch wait."""
+    method, trials = _Timed(monkeypatch), []
+    for method.now in range(400):
+        if sum(method.is_tried(0.05) for _ in range(4)):
+            trials.append(method.now)
     assert trials == [0, 1, 9, 73, 373]
 
-    now, took_s = 1_000, 0.0
-    assert is_tried()
-    assert slow_methods == {}
+    method.now = 1_000
+    assert all(method.is_tried(0.0) for _ in range(130))
+    assert method.slow_runs == {}
+
+
+@pytest.mark.parametrize(("quick_runs", "is_slow"), [(0, True), (9, True), (99, False)])
+def test_a_method_is_slow_if_its_runs_are_on_average(monkeypatch, quick_runs, is_slow):
+    """A check of a password is quick for an unknown user, and a quick method may wait for the garbage collector."""
+    method = _Timed(monkeypatch)
+    tried = [method.is_tried(took_s) for took_s in [0.06, *[0.0001] * quick_runs] * 5]
+    assert all(tried) != is_slow
+
+
+@story
+async def test_a_batch_that_is_too_large_is_halved(monkeypatch):
+    """Its calls still share their commits."""
+    world = World(monkeypatch, 1)
+    process = Process(world, timeout_s=30)
+    await asyncio.gather(*(Desk.on(process, str(tenant)).attach.aio(20_000) for tenant in range(300)))
+    assert (len(world.store), world.commits < 20) == (300, True)

@@ -235,3 +235,7 @@ TOML_BAD_VALUE: Final = "Invalid value", "Expected newline"
 
 NOT_AN_INSTANCE: Final = "the prefix of an instance has the form replicated/CLASS/INSTANCE/"
 QUEUE_BEING_RESTORED: Final = "the instance of queue {} is being restored"
+
+# --- since 0.13.0: results of commands --------------------------------------------------------------------------------
+
+HOLD_ENDED: Final = "the hold of the instance has ended before the commit of its restore"

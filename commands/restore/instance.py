@@ -4,9 +4,11 @@ The backup's rows may be older than several releases of the class, so `_checked_
 class can read them (old_rows.py). They are then packed into *parts* (instance_parts.py), and `_InstanceUpload` sends
 these steps, each as a command of the store:
 
-1. "begin" and "part" store the old rows beside the instance, which keeps serving.
+1. "begin" and "part" store the old rows beside the instance, which keeps serving. From level 12 on, we compare its
+   tables first, and send only *patches* with what differs (instance_patches.py).
 2. "hold" stops the instance's writes for at most HOLD_MS. Meanwhile we have the cluster *ship*, that is, upload its
-   latest writes to its backup target. An undo needs that very last state.
+   latest writes to its backup target. An undo needs that very last state. We also patch the rows that calls have
+   changed since the comparison.
 3. "commit" has the servers replace the instance's rows, which they finish even if we die. Before this step, a failure
    changes nothing, and we send "abort".
 
@@ -21,6 +23,8 @@ import secrets
 import time
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import closing, suppress
+from functools import partial
+from itertools import chain
 from typing import Any, Final
 
 import msgspec
@@ -33,9 +37,10 @@ from commands.common.printing import say
 from commands.common.remote import Remote
 from commands.exports.rows import ExportRow, check_server
 from commands.restore.instance_parts import InstanceBackup, PackedParts
+from commands.restore.instance_patches import Patches
 from commands.restore.keys import check_cluster
 from commands.restore.old_rows import DuplicateCheck, OldRowCheck, StoredDefinition, definitions_in, latest_releases
-from quorate.errors import StoreFull
+from quorate.errors import Conflict, StoreFull
 from quorate.replicated.schema.registry import Registry, SchemaVersion, parts_of
 from quorate.replicated.transactions.transaction import prefix_end
 from quorate.results import exception_of, result_of
@@ -55,14 +60,17 @@ from storage.kv.messages.layout import (
     rule_key,
     shape_keys,
 )
-from storage.kv.messages.protocol import Failed, Page, decode_result, encode, list_keys
-from storage.kv.messages.restore_protocol import RestoreInstance
+from storage.kv.messages.protocol import Changed, Failed, Page, decode_result, encode, list_keys
+from storage.kv.messages.restore_protocol import PatchInstance, RestoreInstance
 from storage.kv.tables.restores import HOLD_MS
+from storage.levels import INSTANCE_PATCH_LEVEL
 from transport.client.errors import ClientError, NoLeader, OutcomeUnknown, Refused
 from transport.util.text import amount, escaped
 
 _HOLDS_MAX: Final = 3
 """How often we try to get the instance's last writes shipped while a hold lasts."""
+_HOLD_SHARE: Final = 0.5
+"""A hold ends by itself. We use at most this share of it, so that the rest is left for the commit."""
 _SILENT_S: Final = 2.0
 """After waiting so long for a step, we tell the user why."""
 _UNCHANGED: Final = "nothing was restored"
@@ -85,13 +93,20 @@ def restore_instance(
         check_server(status)
         if not force:
             check_cluster(backup.head.cluster_id, status["cluster_id"], status["store_keys"], owner)
-        rows = _checked_rows(cluster, backup, accepted, lacks_writes=backup.head.cluster_id != status["cluster_id"])
+        # We read inside the instance first. A key file for another instance is then refused for this instance's keys,
+        # which is a clearer error than one about the shapes.
+        index_folder = _stored(cluster, prefix + INDEXES)
+        then, now = _registry_in(prefix, backup.shapes), _registry_in(prefix, _present_shapes(cluster, backup))
+        lacks_writes = backup.head.cluster_id != status["cluster_id"]
+        rows = _checked_rows(cluster, backup, accepted, index_folder, (then, now), lacks_writes=lacks_writes)
         # This runs the generator to its end, so all checks have passed before the first part is sent.
         parts = PackedParts(scratch, prefix, rows)
         details = {"revision": backup.head.revision, "force": force, "replace": True, "instance": name_of(prefix)}
         cluster.server.audit("restore", "begun", **details)
         with cluster.server.audited("restore", **details):
-            _InstanceUpload(cluster, prefix, parts, ships=bool(status.get("backups"))).run()
+            tables = _tables_in([*then.entries, *now.entries]) if status["level"] >= INSTANCE_PATCH_LEVEL else ()
+            patches = Patches(partial(_read, cluster), prefix, tables, parts) if tables else None
+            _InstanceUpload(cluster, prefix, parts, patches, ships=bool(status.get("backups"))).run()
         return parts.keys
 
 
@@ -99,17 +114,21 @@ def restore_instance(
 
 
 def _checked_rows(
-    cluster: ClusterConnection, backup: InstanceBackup, accepted: Collection[str], *, lacks_writes: bool
+    cluster: ClusterConnection,
+    backup: InstanceBackup,
+    accepted: Collection[str],
+    index_folder: dict[str, bytes],
+    registries: tuple[Registry, Registry],
+    *,
+    lacks_writes: bool,
 ) -> Iterator[ExportRow]:
     """Yield the keys to restore. After the last one, raise BackupError if today's class cannot serve them.
 
+    index_folder: the instance's present keys that define indexes. registries: those of then and now.
     lacks_writes: the backup is of another cluster, which may have given out more keys of `Table.add` since.
     """
-    prefix = backup.prefix
-    # We read inside the instance first. A key file for another instance is then refused for this instance's keys, which
-    # is a clearer error than one about the shapes.
-    old_indexes, indexes = definitions_in(backup.index_folder), definitions_in(_stored(cluster, prefix + INDEXES))
-    then, now = _registry_in(prefix, backup.shapes), _registry_in(prefix, _present_shapes(cluster, backup))
+    prefix, (then, now) = backup.prefix, registries
+    old_indexes, indexes = definitions_in(backup.index_folder), definitions_in(index_folder)
     present_indexes = [*indexes.values()]
     # A class's *rules* make indexes unique in all its instances. We can do without them if the key file may not read
     # them, because the recorded versions name the unique indexes too, though without their fields' defaults.
@@ -163,6 +182,12 @@ def _returning_indexes(
                 yield stored
 
 
+def _tables_in(versions: list[SchemaVersion]) -> set[str]:
+    """The stored names of the fields that are tables in each version of the class that has them."""
+    fields = {(name, field.kind) for version in versions for name, field in version.shape.fields.items()}
+    return {name for name, _ in fields} - {name for name, kind in fields if kind != "Table"}
+
+
 def _registry_in(prefix: str, shapes: dict[str, bytes]) -> Registry:
     """Decode the values of the shape keys into one registry."""
     # `shape_keys` has the preferred key first, but a registry takes its last entries for the latest. So we reverse it.
@@ -211,17 +236,26 @@ def _read(cluster: ClusterConnection, query: bytes) -> bytes:
 
 
 class _InstanceUpload:
-    """The steps of one restore. ships: whether the cluster has a backup target."""
+    """The steps of one restore.
 
-    def __init__(self, cluster: ClusterConnection, prefix: str, parts: PackedParts, *, ships: bool) -> None:
-        self._cluster, self._prefix, self._parts, self._ships = cluster, prefix, parts, ships
+    patches: what to send in place of the parts with rows, or None to send those.
+    ships: whether the cluster has a backup target.
+    """
+
+    def __init__(
+        self, cluster: ClusterConnection, prefix: str, parts: PackedParts, patches: Patches | None, *, ships: bool
+    ) -> None:
+        self._cluster, self._prefix, self._parts, self._patches, self._ships = cluster, prefix, parts, patches, ships
         self._id = secrets.randbits(60)
+        self._sent_parts = self._sent_bytes = 0
+        self._revision = 0
+        """The store's revision after the latest step that is done."""
 
     def run(self) -> None:
         """Return when the instance is replaced."""
         try:
-            self._send_parts()
-            before, had_data = self._hold()
+            self._upload()
+            before, had_data, held_at = self._hold_and_catch_up()
         except BaseException as error:
             with suppress(ClientError):
                 self._cluster.ask(lambda client: client.propose(self._command("abort")), 0)
@@ -237,9 +271,12 @@ class _InstanceUpload:
         try:
             # The first commit starts the replacement, and repeating it waits for the end. So the user knows how to undo
             # the restore even if the wait is interrupted.
-            self._send("commit", number=len(self._parts))
+            fields = {"number": self._sent_parts, "held_at": held_at} if held_at else {"number": self._sent_parts}
+            self._send("commit", **fields)
             self._say_undo(before, had_data=had_data)
-            self._repeat("commit", "the servers are replacing the instance", number=len(self._parts))
+            self._repeat("commit", "the servers are replacing the instance", **fields)
+        except Conflict:
+            raise BackupError(f"the cluster was too slow to begin, so {_UNCHANGED}. Run the command again") from None
         except ClientError as error:
             raise OutcomeUnknown(
                 "the cluster did not confirm the restore, so the instance is either unchanged or will be restored "
@@ -249,35 +286,62 @@ class _InstanceUpload:
         if before is not None:
             self._cluster.wait_until_saved(self._cluster.ship_again(before))
 
-    def _send_parts(self) -> None:
-        parts, size = self._parts, 0
+    def _upload(self) -> None:
+        parts = self._parts
         self._repeat(
             "begin", "waiting for another restore of the instance", size=parts.size, packed_size=parts.packed_size
         )
-        with closing(ProgressLine("sent")) as progress:
-            for number, data in enumerate(parts):
-                self._repeat("part", "waiting for another restore of the instance", number=number, data=data)
-                size += len(data)
-                progress.show(0, size)
+        self._send_parts(chain(self._patches.of_differences(), parts.of_waiting_items()) if self._patches else parts)
 
-    def _hold(self) -> tuple[ShipAnswer | None, bool]:
+    def _send_parts(self, parts: Iterable[bytes]) -> None:
+        with closing(ProgressLine("sent")) as progress:
+            for data in parts:
+                self._repeat("part", "waiting for another restore of the instance", number=self._sent_parts, data=data)
+                self._sent_parts += 1
+                self._sent_bytes += len(data)
+                progress.show(0, self._sent_bytes)
+
+    def _hold_and_catch_up(self) -> tuple[ShipAnswer | None, bool, int]:
+        """Like `_hold`, but also patch the rows that have changed since the comparison.
+
+        The third result is the revision of the hold that has to last until the commit, or 0 if none has to.
+        """
+        patches = self._patches
+        if patches:
+            self._send_parts(patches.of_changes())  # Each row that is sent now shortens the hold.
+            for _ in range(_HOLDS_MAX if patches.is_following else 0):
+                before, has_data, began = self._hold()
+                held_at = self._revision
+                self._send_parts(patches.of_changes(until=held_at))
+                if not patches.is_following:
+                    break
+                if time.monotonic() - began < HOLD_MS / 1000 * _HOLD_SHARE:
+                    return before, has_data, held_at
+            if patches.is_following:  # Calls change more rows than we can patch within a hold.
+                patches.is_following = False
+                self._send_parts(patches.of_changes())
+        before, has_data, _ = self._hold()
+        return before, has_data, 0
+
+    def _hold(self) -> tuple[ShipAnswer | None, bool, float]:
         """Stop the instance's writes and have them shipped, so that the time for an undo misses none of them.
 
-        Returns the cluster's answer about shipping, and whether the instance has any data. The answer is None if the
-        cluster ships nothing, and has a `why_not` if shipping has failed. The restore goes on in both cases.
+        Returns the cluster's answer about shipping, whether the instance has any data, and when the hold has begun. The
+        answer is None if the cluster ships nothing, and has a `why_not` if shipping has failed. The restore goes on in
+        both cases.
         """
         before = self._cluster.ship() if self._ships else None  # Calls go on during this first, longer wait.
         for _ in range(_HOLDS_MAX):
-            held_at = self._repeat("hold", "waiting for a large delete to finish")
+            began = self._repeat("hold", "waiting for a large delete to finish")
             has_data = self._has_data()
             if before is None or before.why_not:
-                return before, has_data
+                return before, has_data, began
             # Writes are waiting now, so a slow target or a whole backup in progress gets no extra time.
             before = self._cluster.ship(base_s=0.0, slow_s=0.0)
-            # The hold ends by itself, so at least half of it must be left for the commit.
-            if time.monotonic() - held_at < HOLD_MS / 1000 / 2:
-                return before, has_data
-        return ShipAnswer("the target is too slow"), has_data
+            if time.monotonic() - began < HOLD_MS / 1000 * _HOLD_SHARE:
+                return before, has_data, began
+        began = self._repeat("hold", "waiting for a large delete to finish")
+        return ShipAnswer("the target is too slow"), has_data, began
 
     def _has_data(self) -> bool:
         """Whether the instance has any field or job. Counters are ignored, because a deleted instance keeps them."""
@@ -319,6 +383,8 @@ class _InstanceUpload:
         """Send one step. Returns None if it is done, or else a conflict that says when to send it again."""
         command = self._command(step, **fields)
         answer = decode_result(self._cluster.ask(lambda client: client.propose(command)))
+        if isinstance(answer, Changed):
+            self._revision = answer.revision
         if not isinstance(answer, Failed):
             return answer if isinstance(answer, CommitConflict) else None
         if answer.code == "not_found":
@@ -328,4 +394,5 @@ class _InstanceUpload:
         raise exception_of(answer)
 
     def _command(self, step: Any, **fields: Any) -> bytes:
-        return encode(RestoreInstance(self._prefix, self._id, step, **fields))
+        kind = PatchInstance if self._patches else RestoreInstance
+        return encode(kind(self._prefix, self._id, step, **fields))

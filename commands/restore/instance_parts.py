@@ -8,22 +8,27 @@ as soon as it is due, and a later part's range would delete it there.
 
 from __future__ import annotations
 
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator
 from contextlib import closing
+from functools import lru_cache
 from typing import BinaryIO, Final
 
 from commands.backups.backup_source import ProgressLine
 from commands.common.instance_names import SeenInstances, amid_restore
 from commands.exports.rows import ExportRow
 from storage.backup.file_format import BackupError, BackupReader
-from storage.kv.messages.keys import key_bytes
+from storage.kv.messages.keys import Span, key_bytes
 from storage.kv.messages.layout import BEING_RESTORED, INDEXES, shape_keys
-from storage.kv.messages.restore_protocol import PART_ROWS_MAX, InstancePart, encode_instance_part
+from storage.kv.messages.restore_protocol import PART_ROWS_MAX, InstancePart, encode_instance_part, instance_part_in
 from storage.kv.state.deadlines import is_claim, is_waiting_item
 
-_PART_BYTES: Final = 256 << 10
+PART_BYTES: Final = 256 << 10
 _PART_ITEMS: Final = 128
 """The most waiting items in a part. They are added in one step, and each costs several changes if it is due."""
+
+type PartRow = tuple[bytes, bytes, int]
+"""A key without the instance's prefix, its value and its deadline."""
 
 
 class InstanceBackup:
@@ -86,7 +91,11 @@ class PackedParts:
 
     def __init__(self, file: BinaryIO, prefix: str, rows: Iterable[ExportRow]) -> None:
         self._file, self._prefix_length = file, len(key_bytes(prefix))
-        self._lengths: list[int] = []
+        self._offsets = [0]
+        """Where each part begins in the file, and where the last one ends."""
+        self._starts = [b""]
+        """The key at which each part of rows begins."""
+        self._rows_of = lru_cache(maxsize=4)(self._decode)
         self.keys = self.size = 0
         """How many keys the parts have, and the bytes of those keys and their values before compression."""
         waiting: list[ExportRow] = []
@@ -94,7 +103,8 @@ class PackedParts:
         # Each part names the key at which the next one begins, so a batch is written when the next one is known.
         batch = next(batches, [])
         for following in batches:
-            self._write(batch, key_bytes(following[0].key)[self._prefix_length :])
+            self._starts.append(key_bytes(following[0].key)[self._prefix_length :])
+            self._write(batch, self._starts[-1])
             batch = following
         self._write(batch, b"")
         # Items that are overdue join their queues in this order. Claims come last, because an expired claim gives way
@@ -104,16 +114,35 @@ class PackedParts:
             self._write(batch, None)
 
     def __len__(self) -> int:
-        return len(self._lengths)
+        return len(self._offsets) - 1
 
     def __iter__(self) -> Iterator[bytes]:
-        self._file.seek(0)
-        return map(self._file.read, self._lengths)
+        return map(self._read, range(len(self)))
 
     @property
     def packed_size(self) -> int:
         """The bytes of all parts."""
-        return sum(self._lengths)
+        return self._offsets[-1]
+
+    def of_waiting_items(self) -> Iterator[bytes]:
+        """The parts that follow those of the rows."""
+        return map(self._read, range(len(self._starts), len(self)))
+
+    def rows_in(self, span: Span) -> Iterator[PartRow]:
+        """The rows in a range of keys, which lack the instance's prefix as they do in a part."""
+        start, end = span
+        for number in range(bisect_right(self._starts, start) - 1, bisect_left(self._starts, end)):
+            rows = self._rows_of(number)
+            yield from rows[bisect_left(rows, (start,)) : bisect_left(rows, (end,))]
+
+    def _decode(self, number: int) -> list[PartRow]:
+        part = instance_part_in(self._read(number))
+        assert part, "we have written it ourselves"
+        return part.rows
+
+    def _read(self, number: int) -> bytes:
+        self._file.seek(self._offsets[number])
+        return self._file.read(self._offsets[number + 1] - self._offsets[number])
 
     def _write(self, batch: list[ExportRow], end: bytes | None) -> None:
         """Write one part, with the instance's prefix cut off its keys.
@@ -123,7 +152,7 @@ class PackedParts:
         rows = [(key_bytes(key)[self._prefix_length :], value, deadline) for key, value, deadline in batch]
         data = encode_instance_part(InstancePart(rows, end))
         self._file.write(data)
-        self._lengths.append(len(data))
+        self._offsets.append(self._offsets[-1] + len(data))
         self.keys += len(rows)
         self.size += sum(self._prefix_length + len(name) + len(value) for name, value, _ in rows)
 
@@ -139,12 +168,12 @@ def _without_waiting(rows: Iterable[ExportRow], waiting: list[ExportRow]) -> Ite
 
 
 def _batches(rows: Iterable[ExportRow], most: int) -> Iterator[list[ExportRow]]:
-    """Yield batches of at most `most` rows and _PART_BYTES. A larger row is a batch by itself."""
+    """Yield batches of at most `most` rows and PART_BYTES. A larger row is a batch by itself."""
     batch: list[ExportRow] = []
     size = 0
     for row in rows:
         size += len(row.key) + len(row.value)
-        if batch and (len(batch) >= most or size > _PART_BYTES):
+        if batch and (len(batch) >= most or size > PART_BYTES):
             yield batch
             batch, size = [], len(row.key) + len(row.value)
         batch.append(row)

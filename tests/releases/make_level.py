@@ -556,6 +556,29 @@ def with_fenced_deletes(run: Callable[[int, Plain], Plain]) -> None:
             run(0, ["fenced_delete", [["fence", "revision", "==", operand]], b"fenced/", b"fenced0"])
 
 
+def with_patched_instance(run: Callable[[int, Plain], Plain]) -> None:
+    """Patches before and after the waiting items, one with its ranges out of order, and a hold that has ended."""
+    instance = "replicated/p/i/"
+    run(0, ["commit_txn", 0, [], [], [], [], {f"{instance}t/{number:04d}": b"1" for number in range(3_000)}])
+    first = [[[b"t/0005", b"2", 0]], b"", [[b"t/0005", b"t/0007"], [b"t/0500", b"t/2900"]]]
+    items = [[[b"~queue/q/delayed/b/", b"2", 1]], None]
+    disordered, late = [[], b"", [[b"t/2", b"t/3"], [b"t/0", b"t/1"]]], [[], b"", [[b"t/0001", b"t/0001\0"]]]
+
+    def step(passed_ms: int, *fields: Plain) -> Plain:
+        return run(passed_ms, ["restore_instance_patch", instance, 1, *fields])
+
+    step(0, "begin")
+    for number, part in (0, first), (1, items), (2, disordered), (2, late):
+        data = ZstdCompressor().compress(encode(part))
+        step(0, "part", number, data)
+        run(0, ["restore_instance", instance, 1, "part", number + 1, data] if part is first else ["delete", "none"])
+    held_at = step(0, "hold")[1]
+    step(11_000, "commit", 3, b"", 0, 0, held_at)
+    held_at = step(0, "hold")[1]
+    for _ in range(60):
+        step(1, "commit", 3, b"", 0, 0, held_at)
+
+
 SCENARIOS = (
     (4, at_level_4),
     (4, with_deadlines),
@@ -578,6 +601,7 @@ SCENARIOS = (
     (11, with_restored_instance),
     (12, with_counters),
     (12, with_fenced_deletes),
+    (12, with_patched_instance),
     (4, with_indexes),
 )
 """Each with its first level. `with_indexes` comes last, because it leaves a build unfinished for the snapshot."""

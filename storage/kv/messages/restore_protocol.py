@@ -10,6 +10,9 @@ A client sends a `RestoreInstance` for each of these steps:
 4. "commit" has the store replace the instance's keys by those in the parts. That takes many entries of the log, and the
    client repeats "commit" until it is complete. Before the commit, "abort" drops the upload.
 
+From level 12 on, a client can send the same steps as `PatchInstance`. It compares the rows first, and its parts then
+cover only what differs. Each part takes a step while the instance is closed, so that time gets shorter.
+
 The store notes in a `RestorePlan` how far that has come. It keeps the plan and the parts as values of keys, so their
 encodings are stored formats. *Waiting items* are the delayed and claimed items of queues. They are restored last,
 because they move to their queues by themselves when they are due.
@@ -23,6 +26,7 @@ from msgspec import Meta, Struct
 from msgspec.msgpack import encode
 from zstandard import ZstdCompressor, ZstdError, decompress, frame_content_size
 
+from storage.kv.messages.keys import Span
 from transport.util.decoding import UNDECODABLE, decoder
 
 PART_ROWS_MAX: Final = 1_024
@@ -55,6 +59,14 @@ class RestoreInstance(Struct, tag=RESTORE_TAG, array_like=True, frozen=True, for
     """For "begin": the bytes of all parts, as they are compressed."""
 
 
+class PatchInstance(RestoreInstance, tag=f"{RESTORE_TAG}_patch", frozen=True):
+    """A step of a restore whose parts may be `InstancePatch`es."""
+
+    held_at: Count = 0
+    """For "commit": the revision of the hold during which the client has last looked for changes, or 0 if its parts
+    cover all keys. If that hold has ended, calls may have changed further rows, so the commit fails with "conflict"."""
+
+
 class InstancePart(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     """Keys without the instance's prefix, each with its value and its deadline, which is 0 for none.
 
@@ -65,6 +77,13 @@ class InstancePart(Struct, array_like=True, frozen=True, forbid_unknown_fields=T
     end: bytes | None
     """The key at which the next part begins. A part stands for the whole range up to there, so the store deletes the
     keys of that range which the part lacks. It is empty for the end of the instance, and None for waiting items."""
+
+
+class InstancePatch(InstancePart, frozen=True):
+    """A part that stands only for some ranges of keys, and leaves all others alone. Its `end` is empty."""
+
+    spans: Annotated[list[Span], Meta(max_length=PART_ROWS_MAX)] = []
+    """The ranges in order, without the instance's prefix. Without any, this is an ordinary part."""
 
 
 class RestorePlan(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
@@ -89,6 +108,7 @@ class RestorePlan(Struct, array_like=True, frozen=True, forbid_unknown_fields=Tr
 
 
 _decode_part = decoder(InstancePart)
+_decode_patch = decoder(InstancePatch)
 _decode_plan = decoder(RestorePlan)
 
 
@@ -97,10 +117,11 @@ def encode_instance_part(part: InstancePart) -> bytes:
     return ZstdCompressor(1, write_checksum=True).compress(encode(part))
 
 
-def instance_part_in(data: bytes) -> InstancePart | None:
+def instance_part_in(data: bytes, *, may_be_patch: bool = False) -> InstancePart | None:
     """The part in a step's `data`, or None if the bytes are not a part."""
+    decode = _decode_patch if may_be_patch else _decode_part
     try:
-        return _decode_part(decompress(data)) if 0 < frame_content_size(data) <= _UNPACKED_BYTES_MAX else None
+        return decode(decompress(data)) if 0 < frame_content_size(data) <= _UNPACKED_BYTES_MAX else None
     except (ZstdError, *UNDECODABLE):
         return None
 

@@ -12,6 +12,8 @@ A client drives the first two stages with commands (`apply_restore`). The server
    move to their queues by themselves when they are due. A claimed item returns to its queue at once, so that a handler
    which is still running has lost its claim.
 
+A *patch* is a part that stands only for the ranges that differ. Patches of tables may also follow the waiting items.
+
 Three kinds of keys do not go back: a counter of `Table.add` only rises, the folder of the indexes only gains keys, and
 a key with a lease stays unless the backup has that key.
 
@@ -32,7 +34,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from heapq import merge
-from itertools import groupby, islice
+from itertools import chain, groupby, islice
 from operator import itemgetter
 from typing import Final
 
@@ -44,11 +46,19 @@ from storage.kv.messages.key_counters import is_ahead
 from storage.kv.messages.keys import KEY_BYTES_MAX, Span, key_bytes, key_text, prefix_span
 from storage.kv.messages.layout import BEING_RESTORED, INDEXES, RAW_RESTORES, instance_of, is_counter, is_last_id_key
 from storage.kv.messages.protocol import VALUE_BYTES_MAX, Changed, Failed, put_error
-from storage.kv.messages.restore_protocol import InstancePart, RestoreInstance, RestorePlan, instance_part_in, plan_in
+from storage.kv.messages.restore_protocol import (
+    InstancePart,
+    InstancePatch,
+    PatchInstance,
+    RestoreInstance,
+    RestorePlan,
+    instance_part_in,
+    plan_in,
+)
 from storage.kv.messages.topic_keys import TOPIC_RESTORED, topic_of_last_id
 from storage.kv.state.deadlines import is_claim, is_waiting_item
 from storage.kv.state.keyspace import Keyspace
-from storage.kv.state.records import deadline_of, first_head, value_of
+from storage.kv.state.records import deadline_of, first_head, revision_of, value_of
 from storage.kv.state.restoring import HOLDS, PLANS, key_in, parts_prefix, restores_of
 from transport import frozen_texts
 
@@ -112,7 +122,7 @@ def _go_on_with_upload(
         case "part" if command.number > plan.parts:
             return Failed("bad_request", frozen_texts.PART_OUT_OF_ORDER.format(command.number))
         case "part" if command.number == plan.parts:
-            if _part_in(instance, command.data) is None:
+            if _part_in(instance, command.data, may_be_patch=isinstance(command, PatchInstance)) is None:
                 return Failed("bad_request", frozen_texts.IMPOSSIBLE_BACKUP)
             keys.put(revision, _part_key(instance, plan.upload, plan.parts), command.data, deadline=0)
             plan = replace(plan, parts=plan.parts + 1)
@@ -127,6 +137,8 @@ def _go_on_with_upload(
             # The client, the plan and the store have to agree on the number of parts.
             if not 0 < command.number == plan.parts == stored:
                 return Failed("bad_request", frozen_texts.PARTS_MISSING.format(stored, command.number))
+            if isinstance(command, PatchInstance) and command.held_at not in (0, revision_of(keys.record(hold_key))):
+                return Failed("conflict", frozen_texts.HOLD_ENDED)
             keys.put(revision, instance + _MARKER, b"", deadline=0)
             keys.remove(revision, hold_key)
             _save(keys, revision, instance, replace(plan, phase="rows", began=revision))
@@ -145,10 +157,14 @@ def _part_key(instance: bytes, upload: int, number: int) -> bytes:
     return b"%s%012d" % (parts_prefix(instance, upload), number)
 
 
-def _part_in(instance: bytes, data: bytes) -> InstancePart | None:
+def _part_in(instance: bytes, data: bytes, *, may_be_patch: bool = True) -> InstancePart | None:
     """The part in these bytes, or None if they are no part or have a row that the store cannot take."""
-    part = instance_part_in(data)
+    part = instance_part_in(data, may_be_patch=may_be_patch)
     if part is None:
+        return None
+    # With ranges out of order, the cursor could go back, and the replacement would never end.
+    bounds = [*chain.from_iterable(part.spans)] if isinstance(part, InstancePatch) else []
+    if bounds != sorted(bounds):
         return None
     for name, value, _ in part.rows:
         if len(instance) + len(name) > KEY_BYTES_MAX or len(value) > VALUE_BYTES_MAX:
@@ -222,6 +238,9 @@ def _replace_rows(keys: Keyspace, instance: bytes, part: InstancePart, cursor: b
     """Make the keys from the cursor on equal to the part's. Returns the next cursor, or None at the part's end."""
     end = instance + part.end if part.end else prefix_span(instance)[1]
     span = instance + cursor, end
+    spans = [span]
+    if isinstance(part, InstancePatch) and part.spans:
+        spans = [(instance + max(first, cursor), instance + last) for first, last in part.spans if cursor < last]
     # A row that has expired since the backup is not brought back.
     wanted = {
         instance + name: (value, deadline)
@@ -231,7 +250,7 @@ def _replace_rows(keys: Keyspace, instance: bytes, part: InstancePart, cursor: b
     # A step ends once it has cost enough in index entries (`room`), in changes, in visited keys or in bytes.
     changes: dict[bytes, _Row | None] = {}  # None deletes the key.
     room, size, next_cursor = keys.indexes.step_limit(), 0, None
-    for visited, (key, record) in enumerate(_side_by_side(keys, span, wanted)):
+    for visited, (key, record) in enumerate(_side_by_side(keys, spans, wanted)):
         if room <= 0 or len(changes) >= STEP_KEYS_MAX or visited >= 2 * STEP_KEYS_MAX or size >= _STEP_BYTES_MAX:
             next_cursor = key[len(instance) :]
             break
@@ -250,9 +269,10 @@ def _replace_rows(keys: Keyspace, instance: bytes, part: InstancePart, cursor: b
     return next_cursor
 
 
-def _side_by_side(keys: Keyspace, span: Span, wanted: dict[bytes, _Row]) -> Iterator[tuple[bytes, bytes]]:
+def _side_by_side(keys: Keyspace, spans: list[Span], wanted: dict[bytes, _Row]) -> Iterator[tuple[bytes, bytes]]:
     """Each key that the store has or should have, in order, with its present record or an empty one."""
-    both = merge(keys.records.pairs(*span), ((key, b"") for key in sorted(wanted)), key=itemgetter(0))
+    stored = chain.from_iterable(keys.records.pairs(*span) for span in spans)
+    both = merge(stored, ((key, b"") for key in sorted(wanted)), key=itemgetter(0))
     # `merge` is stable, so of two equal keys the stored one comes first.
     return (next(same) for _, same in groupby(both, itemgetter(0)))
 

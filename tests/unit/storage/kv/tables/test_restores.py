@@ -7,6 +7,7 @@ import pytest
 
 from commands.exports.rows import ExportRow
 from commands.restore.instance_parts import PackedParts
+from commands.restore.instance_patches import Patches
 from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages import protocol as kv
 from storage.kv.messages.catalog_protocol import Browse
@@ -15,7 +16,7 @@ from storage.kv.messages.commit_protocol import BEING_DELETED, Commit, CommitCon
 from storage.kv.messages.index_entries import IndexDefinition, IndexPart
 from storage.kv.messages.keys import prefix_span
 from storage.kv.messages.layout import RESTORES
-from storage.kv.messages.restore_protocol import RestoreInstance
+from storage.kv.messages.restore_protocol import InstancePatch, PatchInstance, RestoreInstance, encode_instance_part
 from storage.kv.state.records import deadline_of, value_of
 from storage.kv.store import BackgroundWork, KeyValueStore
 from storage.kv.tables.restores import HOLD_MS, IDLE_MS
@@ -248,3 +249,123 @@ def test_the_status_page_lists_no_class_for_a_restore():
 
 def test_a_lower_level_does_not_know_the_command():
     assert Replicas(INSTANCE_RESTORE_LEVEL - 1).run(RestoreInstance(ACME, 1, "begin")).code == "bad_request"
+
+
+# --- patches ----------------------------------------------------------------------------------------------------------
+
+
+class Patching:
+    """Restores ACME with patches of its tables "a" and "t". `meanwhile` is called before each of the client's reads."""
+
+    def __init__(self, replicas, rows, meanwhile=lambda: None):
+        self.replicas, self.sent = replicas, 0
+        self.backup = PackedParts(BytesIO(), ACME, sorted(ExportRow(ACME + key, *row) for key, row in rows.items()))
+        self.patches = Patches(lambda query: meanwhile() or replicas.stores[0].read(query), ACME, "at", self.backup)
+        self.step("begin")
+        self.send(self.patches.of_differences())
+        self.send(self.backup.of_waiting_items())
+
+    def step(self, step, **fields):
+        return self.replicas.run(PatchInstance(ACME, 1, step, **fields))
+
+    def send(self, parts):
+        for data in parts:
+            assert isinstance(self.step("part", number=self.sent, data=data), kv.Changed)
+            self.sent += 1
+
+    def hold(self):
+        held_at = self.step("hold").revision
+        self.send(self.patches.of_changes(until=held_at))
+        return held_at
+
+    def commit(self, held_at):
+        return self.step("commit", number=self.sent, held_at=held_at)
+
+
+def steps_until_open(replicas):
+    steps = 0
+    while replicas.stores[0].background_work():
+        replicas.step()
+        steps += 1
+    return steps
+
+
+@pytest.mark.parametrize("round_", range(30))
+def test_patches_give_the_state_of_the_backup(round_, seed, monkeypatch):
+    """Calls change rows during the comparison and after it. Consumers take jobs even during the hold."""
+    monkeypatch.setattr("commands.restore.instance_patches.PART_ROWS_MAX", 4)
+    monkeypatch.setattr("storage.kv.etcd.etcd_commands.LIST_LIMIT_MAX", 6)
+    rng, replicas = Random(seed + round_), Replicas()
+    keys = [f"{field}{number:02}" for field in ("a/", "n", "q/", "t/") for number in range(25)]
+    backup = {key: (b"old", rng.choice((0, 0, START_MS + 10**6))) for key in rng.sample(keys, 70)}
+    replicas.run(replicas.upload(backup, upload=2))
+    replicas.finish()
+
+    def change():
+        for key in rng.sample(keys, rng.randrange(3)):
+            writes = {ACME + key: rng.choice((b"old", b"new", None))}
+            replicas.write(writes, expiries=dict.fromkeys(writes, rng.choice((0, 10**5))))
+
+    for _ in range(round_):
+        change()
+    lease = replicas.run(kv.Grant(10**6)).lease
+    leased = rng.choice([*backup])
+    replicas.run(kv.Put(ACME + leased, b"old", lease))
+    patching = Patching(replicas, backup, change)
+    change()
+    if round_ % 5 == 0:
+        patching.patches.is_following = False
+    held_at = patching.hold()
+    replicas.run(Claim(ACME + "q/", 10_000, ["token"]))
+    assert isinstance(patching.commit(held_at), CommitConflict)
+    replicas.step()
+    replicas.restart()
+    replicas.finish()
+    assert replicas.rows() == backup
+    assert not replicas.keys.leases.of_key
+
+
+def test_the_instance_is_closed_for_a_time_that_depends_on_what_differs(monkeypatch):
+    monkeypatch.setattr("storage.kv.tables.restores.STEP_KEYS_MAX", 1_000)
+    replicas, backup = Replicas(), {f"t/{number:04}": (b"old", 0) for number in range(4_000)}
+    replicas.write({ACME + key: b"new" if key.endswith("00") else b"old" for key in backup})
+    patching = Patching(replicas, backup)
+    patching.commit(patching.hold())
+    assert (steps_until_open(replicas), replicas.rows()) == (2, backup)
+
+
+def test_patches_are_not_committed_after_their_hold_has_ended():
+    """A call has changed a row that they leave alone."""
+    replicas, backup = Replicas(), {"t/1": (b"old", 0)}
+    replicas.write({ACME + "t/1": b"old"})
+    patching = Patching(replicas, backup)
+    held_at = patching.hold()
+    replicas.wait(HOLD_MS)
+    replicas.write({ACME + "t/1": b"new"})
+    assert patching.commit(held_at).code == "conflict"
+    later = patching.hold()
+    assert patching.commit(held_at).code == "conflict"
+    patching.commit(later)
+    replicas.finish()
+    assert replicas.rows() == backup
+
+
+def test_the_tables_are_replaced_whole_if_the_history_is_too_short(monkeypatch):
+    replicas, backup = Replicas(), {"t/1": (b"old", 0)}
+    replicas.write({ACME + "t/1": b"old"})
+    patching = Patching(replicas, backup)
+    replicas.write({ACME + "t/1": b"new", ACME + "t/2": b"new"})
+    monkeypatch.setattr(replicas.stores[0], "_changes_in", lambda _: kv.Failed("compacted", "too short", 9))
+    patching.hold()
+    assert not patching.patches.is_following
+    patching.commit(0)
+    replicas.finish()
+    assert replicas.rows() == backup
+
+
+def test_a_patch_needs_its_own_command_and_ranges_in_order():
+    replicas = Replicas()
+    replicas.run(RestoreInstance(ACME, 1, "begin"))
+    in_order, reverse = (InstancePatch([], b"", [(b"a", b"b"), (b"c", b"d")][::step]) for step in (1, -1))
+    assert replicas.run(RestoreInstance(ACME, 1, "part", 0, encode_instance_part(in_order))).code == "bad_request"
+    assert replicas.run(PatchInstance(ACME, 1, "part", 0, encode_instance_part(reverse))).code == "bad_request"

@@ -146,7 +146,7 @@ def test_processes_under_kills_pauses_and_a_restore(
 def test_restores_of_one_instance_under_faults(
     cluster: Cluster, seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The command or the servers die amid the replacement. Another instance keeps every write meanwhile."""
+    """The command or the servers die amid the replacement, while some calls enter through an instance that is open."""
     monkeypatch.setenv("WITHOUT_GOLD", "1")
     rng, addresses = Random(seed), [server.address for server in cluster.form().servers]
     callers, paid = Callers(tmp_path, addresses, seed), 0

@@ -58,11 +58,13 @@ class Caller:
         record: Callable[[Call], object],
         operations: Sequence[Operation] = EVERYTHING,
         clock_ns: Callable[[], int] = monotonic_ns,
+        *,
+        enters_annex: bool = False,
     ) -> None:
         self._seed, self._record, self._rng = seed, record, Random(seed)
         self._operations, self._clock_ns = operations, clock_ns
         self._entrances: list[Venue | Annex] = [venue]
-        if INSTANCES[-1] in operations:
+        if enters_annex or INSTANCES[-1] in operations:  # A third of the calls then come through that instance.
             self._entrances += [venue, Annex.on(venue)]
 
     def run(self, calls: int) -> None:
@@ -181,7 +183,8 @@ async def call_in_every_way(
         ):
             clients: list[Client | SyncClient] = [blocking] * 4 + [client] * 3
             callers = [
-                Caller(Venue.on(one), f"{seed}/{number}", record, operations) for number, one in enumerate(clients)
+                Caller(Venue.on(one), f"{seed}/{number}", record, operations, enters_annex=True)
+                for number, one in enumerate(clients)
             ]
             for caller in callers[1:4]:
                 caller.block_share = 0.4

@@ -42,6 +42,16 @@ class ChainTimes:
         return running[0] if running and monotonic() - running[1] >= HELD_S else None
 
 
+class _ChainBatch(MixedBatch):
+    """A mixed batch whose calls have no batcher to move to."""
+
+    async def wait_for_deletion(self) -> None:
+        """End the chain before its first job that needs a closed instance."""
+        self.forget_attempt()
+        await self.move_from_closed()
+        self.hand_back([call for call in self.calls if call.closed] or self.calls)
+
+
 class MixedChain:
     """The calls for some jobs, in order. `first` has all but itself in its `chained`, and each job has a backend."""
 
@@ -72,7 +82,7 @@ class MixedChain:
         """The jobs that were slow, or may have kept the rest of the chain from its commit."""
         known = [job for job, spent_s in times.spent_s.copy().items() if spent_s > HELD_S]
         for job, call in zip(self._jobs, self._calls, strict=False):
-            if call.error or call.contested or call.ending is Handoff.LONG:
+            if call.error or call.contested or call.closed or call.ending is Handoff.LONG:
                 known.append(job)
         # The store does not say which instance has blocked or refused a request.
         return known if known or self.committed() else [*self._jobs]
@@ -84,7 +94,7 @@ class MixedChain:
     async def _settle(self, link: BatchLink) -> None:
         first, scope = self._calls[0], self._first.scope
         began = start_meter(first)
-        await MixedBatch(link, InstanceCache(scope), self._calls, lambda _scope, _seconds: None).settle()
+        await _ChainBatch(link, InstanceCache(scope), self._calls, lambda _scope, _seconds: None, None).settle()
         has_committed = isinstance(first.ending, CallOutcome) and bool(first.transaction.writes)
         # Without a commit, the job runs again and is counted then.
         stop_meter(first, began, scope, self._backends[0].method_counts if has_committed else None)

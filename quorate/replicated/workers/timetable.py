@@ -270,15 +270,14 @@ class Timetable:
         self, revision: int, read: dict[str, bytes | None], writes: dict[str, Write], item: bytes | None
     ) -> Commit:
         """A commit that is valid only if the keys in `read` are still as they were at `revision`."""
-        kind = KeyedCommit if self._locator else Commit
-        commit = kind(
+        commit = KeyedCommit(
             revision,
             present=[key for key, value in read.items() if value is not None],
             absent=[key for key, value in read.items() if value is None],
             writes=writes,
             appends=[] if item is None else [(self.queue, item)],
         )
-        if isinstance(commit, KeyedCommit) and item is not None:
+        if self._locator and item is not None:
             # Have the store replace the waiting job that has the same job key. The 0 is a position in `appends`.
             commit.jobs[self._locator] = 0
         return commit

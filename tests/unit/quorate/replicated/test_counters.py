@@ -44,6 +44,7 @@ class Meter(Replicated, name="meter"):
     balance: Counter
     calls: Counters[str] = Counters(ttl_s=60)
     costs: Counters[tuple[int, str]]
+    years: Counters[int]
     note: int = 0
     parts: Table[int, Part] = Table(index=["size"])
 
@@ -196,6 +197,12 @@ def test_a_key_has_a_row_from_its_first_change_until_it_is_deleted(meter):
     assert run_query(meter, look) == run_command(meter, look) == 3
     run_command(meter, lambda self: self.costs.clear())
     assert run_query(meter, lambda self: len(self.costs)) == 0
+
+
+def test_reversed_yields_the_keys(meter):
+    """Python would otherwise take it for a sequence, and yield the counters at the keys 1 and 0."""
+    run_command(meter, lambda self: [self.years[year].add() for year in (2029, 2030)])
+    assert run_query(meter, lambda self: [*reversed(self.years)]) == [2030, 2029]
 
 
 def test_the_add_that_creates_a_row_sets_its_expiry(client, meter):

@@ -11,7 +11,7 @@ process, and all instances of the class share it.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Hashable
+from collections.abc import Collection, Hashable, Mapping
 from typing import Any, Final
 
 from msgspec import Struct
@@ -26,6 +26,8 @@ from storage.kv.messages.layout import within_instance
 
 _USUAL_READS_MAX: Final = 16
 """A call that reads more rows than this has a loop, for which prefetch.py makes better predictions."""
+_USUAL_ROW_BYTES_MAX: Final = 4_096
+"""A larger row is not predicted, because the calls that return before they read it would fetch it for nothing."""
 
 
 class FirstRead:
@@ -93,11 +95,12 @@ class UsualReads:
         if (table, position) not in self._by_argument and len(self._by_argument) < _USUAL_READS_MAX:
             self._by_argument = {**self._by_argument, (table, position): FirstRead(table, keys, position)}
 
-    def learn(self, read: Collection[str], scope: str, arguments: tuple[Any, ...]) -> None:
-        """Examine the keys that a call to the instance `scope` has read."""
+    def learn(self, read: Mapping[str, bytes | None], scope: str, arguments: tuple[Any, ...]) -> None:
+        """Examine the rows that a call to the instance `scope` has read."""
         found: set[tuple[str, str | FirstRead]] = set()
         for key in read if len(read) <= _USUAL_READS_MAX else ():
-            if suffix := within_instance(key):  # The key of a lock has none.
+            suffix = within_instance(key)  # The key of a lock has none.
+            if suffix and len(read[key] or b"") <= _USUAL_ROW_BYTES_MAX:
                 instance = key.removesuffix(suffix)
                 matches = (one for one in self._by_argument.values() if one.key(instance, arguments) == key)
                 found.add((_group_of(instance, scope), next(matches, suffix)))

@@ -31,6 +31,10 @@ def door():
             return True
 
         @command
+        def fill(self, size: int) -> None:
+            self.history = "." * size
+
+        @command
         def stop(self) -> None:
             self.is_active = False
 
@@ -40,6 +44,10 @@ def door():
         @command
         def charge(self, key: str, is_rare: bool = False) -> bool:
             return Customer.on(self, self.customers[key]).charge(key, is_rare)
+
+        @command
+        def fill(self, key: str, size: int) -> None:
+            Customer.on(self, self.customers[key]).fill(size)
 
         @command
         def block(self, key: str) -> None:
@@ -67,6 +75,13 @@ def test_a_row_that_is_seldom_read_is_not_fetched_ahead(door):
     for number in range(3):
         fetches_of(door, f"k{number}")
     assert [fetches_of(door, "k5", is_rare) for is_rare in (True, False, True, False)] == [3, 2, 3, 2]
+
+
+def test_a_large_row_is_not_fetched_ahead(door):
+    """A call that refuses early would get it for nothing, and has no commit from which the method could learn that."""
+    for number in range(4):
+        door.fill(f"k{number}", 100_000)
+    assert [fetches_of(door, f"k{number}", True) for number in range(4)] == [6, 6, 3, 3]
 
 
 def test_a_row_that_was_fetched_ahead_is_up_to_date(door):

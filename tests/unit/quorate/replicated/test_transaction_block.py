@@ -16,6 +16,7 @@ import pytest
 from quorate import (
     Bookmark,
     Conflict,
+    Counter,
     Duplicate,
     LeaseLost,
     NoLeader,
@@ -80,8 +81,8 @@ def outside(function, *arguments):
     return Context().run(function, *arguments)
 
 
-def reservations(client, shop):
-    return client.kv.get(f"replicated/shop/{instance_name(shop)}/~turns")
+def reservations(client, shop, name="shop"):
+    return client.kv.get(f"replicated/{name}/{instance_name(shop)}/~turns")
 
 
 def lose(shop, key, attempts):
@@ -233,6 +234,28 @@ def test_a_caller_that_retries_gets_its_turn(client, shop, monkeypatch):
                     tx.stock["won"] = tx.stock["b"]
         assert [rival.result() for rival in rivals] == [None, None]
     assert shop.all()["won"] == 12
+
+
+def test_a_caller_that_keeps_losing_a_comparison_gets_its_turn(client, monkeypatch):
+    """The store reserves nothing for a commit that is out of bounds."""
+
+    class Lamp(Replicated, name="lamp"):
+        is_on: Counter
+        was_on: bool = False
+
+    monkeypatch.setattr(interactive_batch, "_HOLD_MS", 5_000)
+    monkeypatch.setattr(interactive_batch, "_RETRY_WITHIN_S", 1_000)
+    lamp, losses = Lamp.on(client, uuid4().hex), []
+    for attempt in range(3):
+        try:
+            with transaction(lamp) as tx:
+                tx.was_on = not tx.is_on
+                if attempt < 2:
+                    outside(run_command, lamp, lambda self: self.is_on.reset(1 - self.is_on.value))
+        except Conflict:
+            losses.append(reservations(client, lamp, "lamp") is not None)
+    assert losses == [False, True]
+    assert reservations(client, lamp, "lamp") is None
 
 
 def test_a_block_moves_its_bookmark_on_and_never_back(shop):

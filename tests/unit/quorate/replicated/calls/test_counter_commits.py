@@ -247,8 +247,9 @@ async def test_every_new_counter_gets_its_expiry(level, monkeypatch):
     }
 
 
+@pytest.mark.parametrize(("changed", "total"), [("b", 5), ("a", 6)])
 @story
-async def test_a_compared_counter_does_not_stay_in_the_cache(monkeypatch):
+async def test_a_compared_counter_does_not_stay_in_the_cache(changed, total, monkeypatch):
     """A rival changes it between the fetch and the commit, and the next command commits on the cached rows."""
     world = World(monkeypatch, 1)
     process = world.processes(1)[0]
@@ -261,8 +262,8 @@ async def test_a_compared_counter_does_not_stay_in_the_cache(monkeypatch):
 
     world.store.apply(kv.put(f"{SCOPE}counts/a", b"1"))
     monkeypatch.setattr(process, "propose", overtaken)
-    await till.play.aio(0, [("lt", "a", 9), ("add", "b", 3)])
-    assert await till.play.aio(1, [("value", "a", 0), ("del", "b", 0)]) == ([5], True)
+    await till.play.aio(0, [("lt", "a", 9), ("add", changed, 3)])
+    assert await till.play.aio(1, [("value", "a", 0), ("del", "b", 0)]) == ([total], True)
 
 
 @pytest.mark.parametrize("processes", [1, 8])
@@ -312,6 +313,7 @@ async def test_a_lost_bound_leaves_no_reservation_to_release(monkeypatch):
 def warnings(caplog, monkeypatch):
     """Gives the warnings about costly calls, as in a new process."""
     monkeypatch.setattr(costs, "_warned", {})
+    monkeypatch.setattr(costs, "SLOW_S", 1_000)  # It is real time, so a busy host would cause a further warning.
     monkeypatch.setattr(costs, "_counter_losses", Tally())
     caplog.set_level(logging.WARNING, "quorate.calls")
     return lambda: [record.getMessage() for record in caplog.records if record.name == "quorate.calls"]

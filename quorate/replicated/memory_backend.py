@@ -23,8 +23,8 @@ from quorate.replicated.calls.costs import is_counted
 from quorate.replicated.calls.fence import FENCE, ClaimFence, current_guard
 from quorate.replicated.calls.guards import CLAIM_LOST, LOCK_LOST, Guard
 from quorate.replicated.calls.links import BatchLink, MemoryLink, without_row
+from quorate.replicated.calls.old_counters import expire_in_store, rows_to_check
 from quorate.replicated.calls.runner import run_in_store
-from quorate.replicated.old_counters import expire_in_store, rows_to_check
 from quorate.replicated.own_writes import record_write
 from quorate.replicated.schema_upkeep import SchemaUpkeep
 from quorate.replicated.transactions.index_reads import stored_index
@@ -115,7 +115,7 @@ class MemoryBackend(BaseBackend):
         return self._commit_run(value, transaction)
 
     def expire_old_counters(self, run: Transaction, *, has_raised: bool) -> None:
-        """After a run that has read expiring counters, make sure that they do expire (old_counters.py)."""
+        """After a run that has read expiring counters, make sure that they do expire (calls/old_counters.py)."""
         if rows := rows_to_check(run, has_raised=has_raised):
             with self._memory.access() as store:
                 expire_in_store(store, rows)

@@ -5,6 +5,7 @@ in an ordinary commit, which validates each compared counter by its exact value.
 it gains from a rise of the level without a restart.
 """
 
+from collections.abc import Mapping
 from math import inf
 from time import monotonic
 from typing import Final
@@ -14,6 +15,7 @@ from msgspec.structs import astuple
 
 from quorate.errors import Compacted
 from quorate.replicated.calls.links import BatchLink, decoded
+from quorate.replicated.calls.old_counters import expire_in_cluster
 from quorate.replicated.transactions.read_requests import fetch_of
 from storage.kv.messages.commit_protocol import RANGES_MAX, CounterCommit, Fetched, KeyedCommit, TopicCommit
 from storage.kv.messages.protocol import Failed, encode
@@ -67,6 +69,11 @@ async def with_plain_expiries(link: BatchLink, commit: KeyedCommit) -> KeyedComm
         commit.expiries[key] = commit.first_expiries[key]
     kind = TopicCommit if commit.messages else KeyedCommit
     return kind(*astuple(commit)[: len(kind.__struct_fields__)])
+
+
+def expire_left_over(link: BatchLink, first_expiries: Mapping[str, int], commit: KeyedCommit) -> None:
+    """After a commit of level 11 has won, see to the counters that it has not created. They may lack an expiry."""
+    expire_in_cluster(link.client, {key: ttl for key, ttl in first_expiries.items() if key not in commit.expiries})
 
 
 async def _existence(link: BatchLink, keys: list[str]) -> dict[str, bool]:

@@ -247,6 +247,22 @@ async def test_every_new_counter_gets_its_expiry(level, monkeypatch):
     }
 
 
+@at_each_level
+@story
+async def test_an_add_gives_an_old_row_its_expiry(level, monkeypatch):
+    """No method ever reads the rows, which are more than one request can ask about."""
+    world = World(monkeypatch, 1, level)
+    world.store.advance_wall(10**12)
+    for key in range(1_200):
+        world.store.apply(kv.put(f"{SCOPE}counts/{key}", b"5"))
+    process = world.processes(1)[0]
+    process.open_for_consumers()
+    await Till.on(process).count_many.aio(1_200)
+    await asyncio.sleep(0.1)
+    rows = world.store.keyspace.pairs(prefix_span(f"{SCOPE}counts/".encode()))
+    assert Tally((value_of(row), deadline_of(row) - 10**12) for _, row in rows) == {(b"6", TTL_MS): 1_200}
+
+
 @pytest.mark.parametrize(("changed", "total"), [("b", 5), ("a", 6)])
 @story
 async def test_a_compared_counter_does_not_stay_in_the_cache(changed, total, monkeypatch):

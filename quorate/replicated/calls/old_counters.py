@@ -3,13 +3,15 @@
 Such a row comes from before the declaration, from a replica of the previous release, or from an import. The next `add`
 would give it its expiry. But a rate limit that is already reached gets no further `add`, and so would refuse its user
 for ever. A fetch does not show deadlines, so the client asks for them separately, after a run has read such rows
-without changing them. It does that in the background, and at most once in each TTL for a row.
+without changing them. It does that in the background, and at most once in each TTL for a row. At level 11, an `add`
+cannot give an existing row its expiry, so the client asks about the changed rows too (counter_fallback.py).
 """
 
 import asyncio
 from contextlib import suppress
 from contextvars import Context
 from functools import partial
+from itertools import batched
 from time import monotonic
 from typing import Final
 from weakref import WeakKeyDictionary
@@ -21,7 +23,7 @@ from quorate.replicated.transactions.transaction import Transaction
 from storage.kv.messages.commit_protocol import KeyedCommit
 from storage.kv.messages.etcd_protocol import DeadlinesRequest, EtcdError
 from storage.kv.messages.keys import all_key_bytes
-from storage.kv.messages.protocol import encode, etcd_result
+from storage.kv.messages.protocol import LIST_LIMIT_MAX, encode, etcd_result
 from storage.kv.store import KeyValueStore
 from transport.client.errors import ClientError
 from transport.protocol import ForStore
@@ -55,7 +57,8 @@ def expire_in_cluster(client: Client, rows: dict[str, int]) -> None:
         next_checks.clear()
     next_checks.update((key, now + min(ttl_ms / 1_000, _RECHECK_MAX_S)) for key, ttl_ms in due.items())
     with suppress(ClientError):
-        finish_before_close(client, submit(client, partial(_expire, client, due), Context()))
+        for some in batched(due.items(), LIST_LIMIT_MAX, strict=False):
+            finish_before_close(client, submit(client, partial(_expire, client, dict(some)), Context()))
 
 
 async def _expire(client: Client, rows: dict[str, int]) -> None:

@@ -1,6 +1,7 @@
 """`delete_instance` obeys the fences of its caller, and `client.kv` does not write past a `transaction` block."""
 
 import asyncio
+import signal
 from concurrent.futures import Future
 
 import pytest
@@ -92,6 +93,17 @@ def test_only_a_caller_that_still_has_its_claim_or_lock_deletes_an_instance(clus
         with other.lock("tenants"):
             delete_instance(locked := filled(other, "locked"))
         assert size(acme) == size(own) == size(locked) == 0
+
+
+def test_a_signals_handler_may_write_while_it_interrupts_a_block(cluster):
+    with SyncClient(cluster.form(1).leader().address, timeout_s=60) as client:
+        previous = signal.signal(signal.SIGUSR1, lambda _number, _frame: client.kv.put("stopping", "1"))
+        try:
+            with transaction(Tenant.on(client)):
+                signal.raise_signal(signal.SIGUSR1)
+        finally:
+            signal.signal(signal.SIGUSR1, previous)
+        assert client.kv.get("stopping")
 
 
 def test_the_kv_of_a_blocks_client_only_reads_there(cluster):

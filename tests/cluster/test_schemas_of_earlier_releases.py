@@ -105,6 +105,21 @@ def test_a_rollout_and_its_rollback(tmp_path_factory, start):
     assert start(ROOT, second)("[user.role for user in site.users.values()]") == "['user', 'user', 'admin', 'user']"
 
 
+def test_a_factory_that_has_followed_the_environment_does_not_stop_the_upgrade(tmp_path_factory, start):
+    def serve(code, row, region, expression="site.users[1].home"):
+        process = start(code, row, region=region)
+        answer = process(expression)
+        process.stop()
+        return answer
+
+    old = export(tmp_path_factory.mktemp("release"), "0.12.0", "actors", "quorate", "storage", "transport")
+    row = "home: str = field(default_factory=lambda: os.environ['REGION'])"
+    assert serve(old, "", "eu", "site.users.set(1, User('Ann'))") == "None"
+    starts = (old, "eu"), (old, "us"), (ROOT, "us"), (ROOT, "us")
+    assert [serve(code, row, region) for code, region in starts] == ["eu", "us", "us", "us"]
+    assert serve(ROOT, row, "eu").startswith("refused users.home:")
+
+
 def test_an_upgrade_of_quorate_is_no_edit_of_a_validator(tmp_path_factory, start):
     """A row does not fit the validator, so any process that took it for edited would be refused."""
 

@@ -56,6 +56,9 @@ def environment_risks(release: NewRelease) -> Iterator[SchemaRisk]:
         before = release.last.facts.defaults.get(old.name, COMPUTED)
         is_compared = new.record and before != COMPUTED and new.name in release.declared.defaults
         if is_compared and (finding := _default_finding(release, before, new)):
+            # 0.12.0 called no factory at a restart, so its value may be outdated. This start records the present one.
+            if not release.last.details and new.name in release.declared.defaults.factories:
+                continue
             finding = finding._replace(shown_as=f"{finding.shown_as} since this release last started")
             yield SchemaRisk(finding, new.field, release.predicates(new.path).lacks_field)
 

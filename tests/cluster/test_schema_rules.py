@@ -901,6 +901,15 @@ def test_a_report_that_has_never_written_may_lag_behind_and_have_validators_of_i
     assert report.ask("app.rows[1].phone") == "555"
 
 
+def test_a_report_on_a_part_of_the_class_restarts_after_one_of_its_fields_is_removed(site):
+    others = "age: int = 0\nmail: str = ''"
+    site.deploy(f"phone: str = ''\n{others}").do("app.rows[1] = Row('Ann', '555')")
+    site.remove(others)
+    assert Release(site.load("phone: str = ''", cls="Report"), site.client).ask("app.rows[1].phone") == "555"
+    # This may be the application, which renames `mail` together with its class.
+    assert "if you renamed it" in site.deploy("age: int = 0\nphone: str = ''", cls="Renamed").refusal
+
+
 @pytest.mark.parametrize("options", ["", "unique=['name']"])
 def test_another_program_creates_no_row_in_a_table_that_the_application_lets_expire(site, options):
     def script():

@@ -41,9 +41,10 @@ def gone_field_risks(release: NewRelease) -> Iterator[SchemaRisk]:
         # Only a new field in the same table can replace it. `table` is `field`, but "" for the class's own fields.
         added = [place for place in all_added if place.table == new.table]
         if not new.type and added and not _is_dropped(release, new):
-            replaced.add(new.path)
             new_name = likely_new_name(old.key, RecordShape(old.siblings), RecordShape(new.siblings))
-            yield SchemaRisk(_replacement(release, new, new_name, added), new.field, is_certain=True)
+            if not _only_lags_behind(release, new, new_name, added):
+                replaced.add(new.path)
+                yield SchemaRisk(_replacement(release, new, new_name, added), new.field, is_certain=True)
     if release.last.program != release.own.program:
         return  # Another program may declare only a part of the class, and removes nothing by that.
     for finding in compare(release.last.shape, release.shape):
@@ -52,6 +53,18 @@ def gone_field_risks(release: NewRelease) -> Iterator[SchemaRisk]:
             if finding.harm is Harm.HIDES:
                 advice += f'; once no release with the field can run, you may add dropped=["{finding.path}"] instead'
             yield SchemaRisk(finding._replace(advice=advice), finding.path.partition(".")[0], is_certain=True)
+
+
+def _only_lags_behind(release: NewRelease, gone: Place, new_name: str | None, added: list[Place]) -> bool:
+    """Whether this is another program, whose "new" fields are only those that the application has removed.
+
+    A report that never writes has no entry, so each of its restarts gets here. But a renamed class may also give a
+    removed field's name to another field, which we suspect if there is a similar one for each that is gone.
+    """
+    if release.is_same_class or not all(release.has_had(place.path) for place in added):
+        return False
+    gone_count = sum(not place.type and place.table == gone.table for _, place in release.places)
+    return not new_name or len(added) < gone_count
 
 
 def _is_dropped(release: NewRelease, place: Place) -> bool:

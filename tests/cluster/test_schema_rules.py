@@ -269,6 +269,19 @@ def test_a_new_option_of_pydantic_is_refused_while_a_row_does_not_fit(site, old,
     assert not site.deploy(f"value: {new}", kind="pydantic").refusal
 
 
+@pytest.mark.parametrize("kind", ["dataclass", "pydantic dataclass"])
+@pytest.mark.parametrize("default", ["", "size: int = pydantic.Field(1, gt=0)"])
+def test_a_field_of_pydantic_without_a_default_is_required_in_a_dataclass(site, kind, default):
+    required = "size: int = pydantic.Field(gt=0)"
+    releases = with_ann(site, kind=kind), site.deploy(default, kind=kind), site.deploy(required, kind=kind)
+    assert "may lack this required field" in releases[2].refusal
+    assert releases[2].ids == site.reported(*releases)
+    site.deploy("size: int = pydantic.Field(1, gt=0)", kind=kind).change_rows()
+    last = site.deploy(required, kind=kind)
+    assert last.ask("app.rows[1].size") == 1
+    assert not site.reported(last, last)
+
+
 def test_a_record_cannot_forbid_a_field_that_an_earlier_release_has_left(site):
     with_ann(site, "note: str = ''", kind="pydantic")
     site.remove(kind="pydantic")

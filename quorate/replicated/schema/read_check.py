@@ -175,9 +175,7 @@ class ReadCheck:
         # optional field, because some rows may be older than the field. In a rollback, only a missing field counts.
         for name in read.required:
             if self._is_upgrade and name not in written.required:
-                yield SchemaFinding(
-                    f"{path}.{name}", self._harm, "they may lack this required field", "give it a default"
-                )
+                yield newly_required(f"{path}.{name}", self._harm)
             elif name not in written.fields:
                 advice = "first ship a release that gives the field a default, and only then a release that removes it"
                 yield SchemaFinding(f"{path}.{name}", self._harm, "old code requires this field", advice)
@@ -219,6 +217,11 @@ def _moved_fields(old: RecordShape, new: RecordShape, path: str) -> Iterator[Sch
             change = f"{name} has moved to position {new_position}"
             advice = "keep the order of the fields, because this record is stored as an array"
             yield SchemaFinding(f"{path}.{position}", Harm.HIDES, change, advice)
+
+
+def newly_required(path: str, harm: Harm = Harm.UNREADABLE) -> SchemaFinding:
+    """The finding for a required field that is new, or that has had a default."""
+    return SchemaFinding(path, harm, "they may lack this required field", "give it a default")
 
 
 def likely_new_name(name: str, old: RecordShape, new: RecordShape) -> str | None:

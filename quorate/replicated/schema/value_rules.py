@@ -12,12 +12,14 @@ that users have in `accept=`, so it must never be reworded.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import is_dataclass
 from functools import partial
 
 from quorate.replicated.schema.diff import compare
 from quorate.replicated.schema.findings import MIGRATE, Harm, SchemaFinding
 from quorate.replicated.schema.new_release import NewRelease
 from quorate.replicated.schema.places import declares
+from quorate.replicated.schema.read_check import newly_required
 from quorate.replicated.schema.risks import SchemaRisk
 from quorate.replicated.schema.row_predicates import RowPredicate, any_row
 
@@ -25,6 +27,7 @@ from quorate.replicated.schema.row_predicates import RowPredicate, any_row
 def type_risks(release: NewRelease) -> Iterator[SchemaRisk]:
     """`email: str | None` becomes `email: str`, and a row has None."""
     findings = compare(release.last.shape, release.shape)
+    findings += _required_by_pydantic(release)
     # An undone release has left rows too. What the last release could not read of those is no fault of this class.
     for undone in release.undone:
         known = compare(undone.shape, release.last.shape)
@@ -40,6 +43,16 @@ def type_risks(release: NewRelease) -> Iterator[SchemaRisk]:
         if finding.harm is Harm.ROLLBACK or (finding.is_removal and finding.harm is Harm.HIDES):
             continue
         yield SchemaRisk(finding, field, _predicate_for(release, finding))
+
+
+def _required_by_pydantic(release: NewRelease) -> Iterator[SchemaFinding]:
+    """A dataclass gains `size: int = pydantic.Field(gt=0)`. Its shape, a stored format, takes that for a default."""
+    declared, last = release.declared, release.last.facts
+    for old, new in release.places:
+        if new.type and is_dataclass(declared.records.get(new.record)) and new.name not in declared.defaults:
+            may_lack = not old.type or old.name in last.defaults or old.name in last.factories
+            if may_lack and new.key not in release.shape.records[new.record].required:
+                yield newly_required(new.path)
 
 
 def _predicate_for(release: NewRelease, finding: SchemaFinding) -> RowPredicate:

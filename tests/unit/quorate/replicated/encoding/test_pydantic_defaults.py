@@ -124,7 +124,7 @@ def test_an_unchanged_class_passes_with_a_shape_file_that_has_the_wrong_default(
 def test_check_shape_reports_a_new_required_field(record, tmp_path, monkeypatch):
     monkeypatch.delenv("CI", raising=False)
     check_shape(site_of(dataclasses.make_dataclass("User", [("name", str)])), tmp_path / "shape.json")
-    with pytest.raises(AssertionError, match=r'users cannot read old rows: .*as in {"name":"Ann"}'):
+    with pytest.raises(AssertionError, match=r"users\.x cannot read old rows: they may lack this required field"):
         check_shape(site_of(record(int, Field(gt=0))), tmp_path / "shape.json")
 
 

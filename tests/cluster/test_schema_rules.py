@@ -291,6 +291,7 @@ def test_a_record_cannot_forbid_a_field_that_an_earlier_release_has_left(site):
 
 
 FEE = "fee: int | None = None\ndef __post_init__(self): "
+FILL = "\ndef fill(self): self.fee = self.fee or {}"
 BEFORE = "fee: int = 0\n@pydantic.model_validator(mode='before')\ndef fill(cls, data): return "
 FACTORY = "fee: int = pydantic.Field(default_factory=lambda data: len(data['name']) + {})"
 
@@ -301,6 +302,8 @@ FACTORY = "fee: int = pydantic.Field(default_factory=lambda data: len(data['name
         ("dataclass", FEE + "self.fee = self.fee or 100", FEE + "self.fee = self.fee or 250"),
         ("dataclass", FEE + "self.fee = self.fee or 100", FEE + "self.fee = self.fee or None"),
         ("dataclass", FEE + "self.fee = self.fee or 100", FEE + "assert self.name"),
+        ("dataclass", FEE + "self.fill()" + FILL.format(100), FEE + "self.fill()" + FILL.format(250)),
+        ("dataclass", FEE + "self.fill()" + FILL.format(100), FEE + "pass" + FILL.format(100)),
         ("pydantic", BEFORE + "{'fee': 100} | data", BEFORE + "{'fee': 250} | data"),
         ("pydantic", BEFORE + "{'fee': 100} | data", "fee: int = 0"),
         ("pydantic", FACTORY.format(97), FACTORY.format(247)),
@@ -313,6 +316,24 @@ def test_code_that_fills_in_a_field_can_change_once_the_rows_are_saved(site, kin
     assert {*third.ids} <= {*site.reported(first, second, third)}
     second.change_rows()
     assert site.deploy(new, kind=kind).ask("app.rows[1].fee") == 100
+
+
+def test_a_base_class_that_fills_in_a_field_counts(site):
+    def deploy(fee):
+        head = f"""
+@dataclass
+class Account:
+    fee: int | None = None
+    def __post_init__(self): self.fee = self.fee or {fee}
+@dataclass
+class Premium(Account):
+    def __post_init__(self): super().__post_init__()
+"""
+        return site.deploy("account: Premium", head=head)
+
+    deploy(100)
+    site.client.kv.put(f"replicated/{site.name}/default/rows/{1:020}", '{"name": "Ann", "account": {}}')
+    assert "the code that fills it in has changed" in deploy(250).refusal
 
 
 def test_a_filled_field_does_not_keep_another_validator_from_changing(site):

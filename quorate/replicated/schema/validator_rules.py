@@ -124,9 +124,9 @@ def ignored_conversion_risks(release: NewRelease) -> Iterator[SchemaRisk]:
                 has_alias = release.predicates(outer + alias).has_field
                 yield SchemaRisk(finding, new.field, partial(_both, lacks, has_alias))
         if hasattr(cls, "__pydantic_fields__") and not release.own.is_read_by_pydantic(new.record):
-            unrun = [one for one in validators_of(cls) if not one.attribute and one.name not in HOOKS]
+            unrun = {one.name for one in validators_of(cls) if not one.attribute} - {*HOOKS}
             is_edited = not old.type or (release.last.details and old.name not in release.last.details.fillers)
-            if is_edited and any(one in unrun for one in declared.fillers.get(new.name, ())):
+            if is_edited and any(one.name in unrun for one in declared.fillers.get(new.name, ())):
                 change = "the validators of a Pydantic dataclass do not run on stored rows, so none would fill it in"
                 advice = "make the record a Pydantic model, or keep a renamed field's name with stored_as="
                 yield SchemaRisk(SchemaFinding(new.path, Harm.MEANING, change, advice), new.field, lacks)

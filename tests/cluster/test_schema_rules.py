@@ -592,6 +592,14 @@ def test_a_second_service_is_refused_until_its_class_has_another_name(site):
     assert site.deploy("phone: str = ''\nage: int = 0").ask("app.rows[1].phone") == "555"
 
 
+def test_a_second_service_learns_that_its_removal_would_erase_the_applications_field(site):
+    site.deploy("phone: str = ''").do("app.rows[1] = Row('Ann', '555')")
+    site.deploy("phone: str = ''", cls="Mailing")
+    assert "if the class App still uses this field, give this class a new name" in site.deploy(cls="Mailing").refusal
+    site.deploy(cls="Newsletter").do("app.rows[1] = Row('Anna')")
+    assert b"555" in stored(site)
+
+
 def test_a_field_is_not_replaced_silently_under_another_name_of_the_class(site):
     with_ann(site, "cents: int = 0\nnote: str = ''")
     renamed = site.deploy("balance: Decimal = Decimal(0)", cls="Bank")

@@ -15,18 +15,15 @@ The text of a finding's `change` is hashed into the id that users have in `accep
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Final
 
 from quorate.replicated.encoding.shapes import RecordShape
 from quorate.replicated.schema.diff import compare
 from quorate.replicated.schema.findings import IF_REMOVED, Harm, SchemaFinding
 from quorate.replicated.schema.new_release import NewRelease
-from quorate.replicated.schema.places import Place
+from quorate.replicated.schema.places import Place, declares
 from quorate.replicated.schema.read_check import likely_new_name
 from quorate.replicated.schema.risks import SchemaRisk
 from quorate.replicated.schema.row_predicates import any_row
-
-_IF_SECOND_SERVICE: Final = "if this is a second service, give its class another name in Python"
 
 
 def gone_field_risks(release: NewRelease) -> Iterator[SchemaRisk]:
@@ -49,7 +46,7 @@ def gone_field_risks(release: NewRelease) -> Iterator[SchemaRisk]:
         return  # Another program may declare only a part of the class, and removes nothing by that.
     for finding in compare(release.last.shape, release.shape):
         if finding.is_removal and finding.path not in replaced:
-            advice = f"{_IF_SECOND_SERVICE}; {finding.advice}"
+            advice = f"{_if_second_service(release, finding.path)}; {finding.advice}"
             if finding.harm is Harm.HIDES:
                 advice += f'; once no release with the field can run, you may add dropped=["{finding.path}"] instead'
             yield SchemaRisk(finding._replace(advice=advice), finding.path.partition(".")[0], is_certain=True)
@@ -65,6 +62,17 @@ def _only_lags_behind(release: NewRelease, gone: Place, new_name: str | None, ad
         return False
     gone_count = sum(not place.type and place.table == gone.table for _, place in release.places)
     return not new_name or len(added) < gone_count
+
+
+def _if_second_service(release: NewRelease, path: str) -> str:
+    """The first advice for a field that a program no longer has. Only the user knows if another program still runs."""
+    users = ", ".join(sorted({entry.by for entry in release.other_programs if declares(entry.shape, path)}))
+    if not users:
+        return "if this is a second service, give its class another name in Python"
+    return (
+        f"if the class {users} still uses this field, give this class a new name in Python, because after a removal "
+        "each record that it replaces would lose the field"
+    )
 
 
 def _is_dropped(release: NewRelease, place: Place) -> bool:
@@ -86,7 +94,7 @@ def _replacement(release: NewRelease, gone: Place, new_name: str | None, added: 
         new_path = gone.path.removesuffix(gone.key) + new_name
         advice = f'if you renamed it, add stored_as={{"{new_path}": "{gone.key}"}}; {IF_REMOVED}'
     if release.last.program == release.own.program:
-        advice = f"{_IF_SECOND_SERVICE}; {advice}"
+        advice = f"{_if_second_service(release, gone.path)}; {advice}"
     # 0.11.0 named only the fields that had never existed, and the id that it made from that text must still work.
     never_seen = [place for place in added if not release.has_had(place.path)]
     return SchemaFinding(gone.path, Harm.HIDES, change(added), advice, former_change=change(never_seen))

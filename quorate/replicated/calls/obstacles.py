@@ -60,7 +60,8 @@ def place_to_wait(call: MethodCall, scope: str, obstacles: Collection[str], *, h
         return ""
     places = {instance for instance in reached if instance in obstacles}
     # A call moves for a contested key only once, and not if it has lost here, because it then has a turn coming.
-    if has_finished and not (places or call.moved_to or call.was_rejected or call.is_query):
+    # A chained call goes where the first of its chain goes.
+    if has_finished and not (places or call.moved_to or call.was_rejected or call.is_query or call.follows):
         places = {scope_of(key) for key, _ in used_ranges(call.transaction, []) if key in obstacles} & reached
     # A call that has to wait here too stays. Otherwise the calls for one hot row would scatter over several batchers,
     # which would then compete for that row.

@@ -20,6 +20,7 @@ from quorate.replicated.calls.costs import start_meter, stop_meter
 from quorate.replicated.calls.fetcher import InstanceCache
 from quorate.replicated.calls.links import BatchLink, LoopLink, blocking_link
 from quorate.replicated.calls.mixed_batches import MixedBatch
+from quorate.replicated.calls.obstacles import scope_of
 from quorate.replicated.workers.jobs import ClaimedJob
 from quorate.sync_client import SyncClient, run_at_once
 
@@ -58,6 +59,7 @@ class MixedChain:
     def __init__(self, jobs: Sequence[ClaimedJob], backends: Sequence[ClusterBackend], first: Invocation[Any]) -> None:
         self._jobs, self._backends, self._first = jobs, backends, first
         self._calls: list[MethodCall] = []
+        self._was_blocked = False
 
     def run(self) -> None:
         """Try to commit the chain from a thread."""
@@ -87,6 +89,17 @@ class MixedChain:
         # The store does not say which instance has blocked or refused a request.
         return known if known or self.committed() else [*self._jobs]
 
+    def contested_queues(self) -> set[str]:
+        """The queues whose jobs may have met a rival. "" means a row outside a job's instance, which all may need."""
+        # The store does not say which of the written rows was reserved.
+        is_reserved = self._was_blocked and not any(call.closed for call in self._calls)
+        queues = set()
+        for job, call in zip(self._jobs, self._calls, strict=False):
+            keys = (call.contested, *(call.transaction.writes if is_reserved and call.runs else ()))
+            own = scope_of(job.queue)
+            queues |= {job.queue if key.startswith(own) else "" for key in keys if key}
+        return queues
+
     def _begin(self) -> None:
         timeout_s = timeout_of(self._backends[0].client)
         self._calls = MethodCall(self._first, self._jobs[0].guard, timeout_s, WaitClock()).with_chained()
@@ -94,7 +107,9 @@ class MixedChain:
     async def _settle(self, link: BatchLink) -> None:
         first, scope = self._calls[0], self._first.scope
         began = start_meter(first)
-        await _ChainBatch(link, InstanceCache(scope), self._calls, lambda _scope, _seconds: None, None).settle()
+        batch = _ChainBatch(link, InstanceCache(scope), self._calls, lambda _scope, _seconds: None, None)
+        await batch.settle()
+        self._was_blocked = batch.contention.was_blocked
         has_committed = isinstance(first.ending, CallOutcome) and bool(first.transaction.writes)
         # Without a commit, the job runs again and is counted then.
         stop_meter(first, began, scope, self._backends[0].method_counts if has_committed else None)

@@ -72,3 +72,13 @@ async def jobs_a_second(monkeypatch, targets, each):
 @story
 async def test_the_jobs_of_one_queue_stay_together_if_they_need_other_instances(targets, least_rate, monkeypatch):
     assert await jobs_a_second(monkeypatch, {"acme": targets}, 200) > least_rate
+
+
+@story
+async def test_tenants_with_contested_rows_do_not_lose_one_mixed_chain_after_another(monkeypatch):
+    assert await jobs_a_second(monkeypatch, {name: name for name in "abcdefgh"}, 60) > 250
+
+
+@story
+async def test_tenants_whose_jobs_need_one_contested_row_do_not_lose_chain_after_chain(monkeypatch):
+    assert await jobs_a_second(monkeypatch, dict.fromkeys(map(str, range(50)), "s"), 4) > 120

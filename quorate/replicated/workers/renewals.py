@@ -49,8 +49,9 @@ from quorate.replicated.workers.stops import is_exiting
 from quorate.results import result_of
 from quorate.sync_client import SyncClient
 from storage.kv.messages.claim_protocol import CLAIMS_MAX, Claim, Claimed, ClaimOutcome
-from storage.kv.messages.protocol import Delete, encode
+from storage.kv.messages.protocol import Delete, encode, shown
 from transport.client.errors import ClientError
+from transport.frozen_texts import QUEUE_BEING_RESTORED
 from transport.protocol import ForStore
 
 LONG_S: Final = 60.0
@@ -165,8 +166,10 @@ class Renewer:
         timeout_s = max(RESEND_MAX_S, wait_until - renewal.sent_at)
         try:
             renewal.apply(await self._claims.sender.send(renewal.request, timeout_s))
-        except Conflict:
-            if not self._claims.queues.has_others:
+        except Conflict as error:
+            # A large delete refuses renewals too, but may take only the ready items, and leave the claims.
+            is_restored = str(error) == QUEUE_BEING_RESTORED.format(shown(renewal.request.queue))
+            if not (is_restored and self._claims.queues.has_others):
                 raise
             # The claims have gone with their instance, so their coroutines need not keep slots from other instances.
             renewal.apply(Claimed(revision=0, items={}, lost=renewal.request.renewals, drained=[]))

@@ -10,6 +10,7 @@ import pytest
 
 from quorate import (
     Client,
+    Conflict,
     Queue,
     Replicated,
     SyncClient,
@@ -21,15 +22,20 @@ from quorate import (
     query_instances,
     run_command,
 )
+from quorate.memory import memory_of
 from quorate.replicated.calls.batch import Batch
 from quorate.replicated.calls.call import MethodCall, WaitClock
 from quorate.replicated.workers import consumers, handlers, mixed_chains
 from quorate.replicated.workers.claim_sender import ClaimSender
 from quorate.replicated.workers.handlers import JobHandler
 from quorate.replicated.workers.ready_queues import AllQueues
+from quorate.replicated.workers.renewals import Renewer
 from quorate.testing import MemoryClient
+from storage.kv.messages.keys import prefix_span
 from storage.kv.messages.protocol import encode
-from storage.kv.messages.restore_protocol import RestoreInstance
+from storage.kv.messages.restore_protocol import InstancePart, RestoreInstance, encode_instance_part
+from storage.kv.state.keyspace import PendingDelete
+from storage.kv.store import KeyValueStore
 from storage.kv.tables import restores
 from tests.support.waiting import DEADLINE_S, wait_until
 
@@ -116,9 +122,9 @@ def wait_for_states(desks, client, expected):
         assert differences() == {}
 
 
-def restore_step(desk, step):
+def restore_step(desk, *step):
     backend = vars(desk)["_quorate_backend"]
-    backend.client.propose(encode(RestoreInstance(backend.prefix, 1, step)))
+    backend.client.propose(encode(RestoreInstance(backend.prefix, 1, *step)))
 
 
 @contextmanager
@@ -383,3 +389,63 @@ def test_no_item_is_taken_from_a_tenant_that_a_restore_holds(desks, monkeypatch)
             assert sorted(handled) == sorted(others * 2)
         wait_until("it is served afterwards", lambda: handled.count(held) == 2)
         consumer.stop()
+
+
+@pytest.mark.slow
+def test_a_running_job_keeps_its_claim_while_the_backlog_of_its_queue_is_deleted(desks, gate, monkeypatch):
+    """The store refuses its renewals meanwhile, as it does if the whole instance goes."""
+    runs, refusals, send = [], [], ClaimSender.send
+
+    async def note_refusal(*arguments):
+        try:
+            return await send(*arguments)
+        except Conflict as error:
+            refusals.append(error)
+            raise
+
+    def handle(desk, item):
+        runs.append(item)
+        gate.wait()
+        desk.fire(item)
+
+    monkeypatch.setattr(ClaimSender, "send", note_refusal)
+    with MemoryClient() as client, consume(desks.timers, handle, client=client, attempts=1, ttl_s=2):
+        desk = desks.on(client, "acme")
+        desk.add([1])
+        wait_until("the job runs", lambda: runs)
+        with monkeypatch.context() as patch:
+            patch.setattr(KeyValueStore, "next_end_ms", None)  # The deletion gets no further.
+            patch.setattr(KeyValueStore, "advance", lambda *_: None)
+            with memory_of(client).access() as store:
+                backlog = prefix_span(f"{vars(desk)['_quorate_backend'].prefix}timers/".encode())
+                store.keyspace.sweeps.append(PendingDelete(*backlog, store.revision))
+            wait_until("a renewal is refused", lambda: refusals)
+            with memory_of(client).access() as store:
+                store.keyspace.sweeps.clear()
+        gate.set()
+        client.drain()
+        assert (desk.state(), runs) == (DONE, [1])
+
+
+@pytest.mark.slow
+def test_a_coroutine_is_cancelled_while_a_restore_replaces_its_instance(desks, monkeypatch):
+    has_begun, has_ended = Event(), Event()
+
+    async def handle(_desk, _item):
+        has_begun.set()
+        try:
+            await asyncio.Event().wait()
+        finally:
+            has_ended.set()
+
+    with MemoryClient() as client, consume(desks.timers, handle, client=client, ttl_s=2, stop_s=0):
+        desk = desks.on(client, "acme")
+        desk.add([1])
+        assert has_begun.wait(DEADLINE_S)
+        with monkeypatch.context() as patch:
+            patch.setattr(KeyValueStore, "next_end_ms", None)  # The restore gets no further.
+            patch.setattr(KeyValueStore, "advance", lambda *_: None)
+            patch.setattr(Renewer, "_cancel_expired_tasks", lambda _: None)
+            for step in ("begin",), ("part", 0, encode_instance_part(InstancePart([], b""))), ("commit", 1):
+                restore_step(desk, *step)
+            assert has_ended.wait(DEADLINE_S)

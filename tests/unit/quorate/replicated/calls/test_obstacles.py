@@ -8,6 +8,7 @@ from collections import Counter, defaultdict
 import pytest
 
 from quorate import NoLeader, Replicated, Table, command, query, run_query
+from quorate.replicated.calls.obstacles import Obstacles
 from storage.kv.messages import protocol as kv
 from storage.kv.messages.commit_protocol import FindClosed
 from storage.kv.messages.keys import prefix_span
@@ -284,3 +285,29 @@ async def test_calls_get_through_a_server_that_does_not_name_closed_instances(ho
     asyncio.get_running_loop().call_later(0.5, close(world.store, how))
     await asyncio.gather(*(admit(process, tenant)[0] for tenant in ("acme", "other")))
     assert (balances(world), len(asked)) == ({"acme": 1, "other": 1}, 1)
+
+
+@story
+async def test_a_call_that_moves_late_does_not_shorten_the_requests_of_its_new_batch(monkeypatch):
+    """It has spent most of its time on a restore. The shared commit would have had little time for its answer."""
+    world = World(monkeypatch, 1)
+    process, timeouts_s, is_sent = Process(world, timeout_s=5), [], asyncio.Event()
+    reopen = close(world.store, "replacement")
+    monkeypatch.setattr(Obstacles, "current", lambda _: ["replicated/account/shared/balance"])
+    late = asyncio.ensure_future(charge_both(process, "acme", "shared")[0])
+    await asyncio.sleep(4.5)
+    propose = process.propose
+
+    async def propose_slowly(command, *, timeout_s):
+        timeouts_s.append(timeout_s)
+        is_sent.set()
+        await asyncio.sleep(0.15)
+        return await propose(command)
+
+    monkeypatch.setattr(process, "propose", propose_slowly)
+    first = asyncio.ensure_future(charge(process, "shared")[0])
+    await is_sent.wait()
+    young = asyncio.ensure_future(charge(process, "shared")[0])
+    reopen()
+    await asyncio.gather(first, young, late)
+    assert [timeout_s > 4 for timeout_s in timeouts_s] == [True, True]

@@ -24,7 +24,7 @@ from typing import Any, Final, cast
 from msgspec.structs import replace
 
 from quorate.replicated.backends import ClusterBackend
-from quorate.replicated.calls.call import Invocation
+from quorate.replicated.calls.call import InstanceClosedError, Invocation
 from quorate.replicated.methods import BoundMethod, BoundQuery, Command, Query, call_of, parts_of
 from quorate.replicated.transactions.transaction import PendingWrites, Transaction
 from quorate.replicated.workers.django_connections import await_as_request, call_as_request
@@ -166,7 +166,8 @@ class JobHandler:
             # which must not count as a failure of the jobs.
             for job in jobs:
                 job.may_have_committed |= not error.certainly_not_applied
-            if not is_transient(error):
+            # Jobs that wait for a closed instance go back to their queue, so that they do not keep their slot.
+            if not is_transient(error) or isinstance(error.__cause__, InstanceClosedError):
                 return error
             await asyncio.sleep(_REPEAT_S)
 

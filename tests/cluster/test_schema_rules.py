@@ -336,6 +336,16 @@ class Premium(Account):
     assert "the code that fills it in has changed" in deploy(250).refusal
 
 
+def test_a_validator_is_tried_on_a_list_of_records_with_a_default_that_varies(site):
+    def deploy(hook=""):
+        item = f"@dataclass\nclass Item:\n  code: str\n  id: UUID = field(default_factory=uuid4)\n  {hook}"
+        return site.deploy("items: list[Item]", head=item)
+
+    deploy()
+    site.client.kv.put(f"replicated/{site.name}/default/rows/{1:020}", '{"name": "Ann", "items": [{"code": "A"}]}')
+    assert "at rows.items.code" in deploy("def __post_init__(self): self.code = self.code.lower()").refusal
+
+
 def test_a_filled_field_does_not_keep_another_validator_from_changing(site):
     def deploy(longest):
         check = f"@pydantic.field_validator('name')\ndef short(cls, name): return name[:{longest}]"

@@ -245,7 +245,10 @@ class RowPredicates(ShapePredicates):
             if len(stored) != len(read) and not has_arrays:
                 return True
             # The list may be a set, so the same items in another order are no change. `canonical` ignores the order.
-            return canonical(stored) != canonical(read) and any(map(self._differs, stored, read))
+            with suppress(TypeError):  # It raises for the _ABSENT that stands for a value which varies.
+                if canonical(stored) == canonical(read):
+                    return False
+            return any(map(self._differs, stored, read))
         if isinstance(stored, dict | list) or isinstance(read, dict | list):
             # The form has changed, as from "a,b" to ["a", "b"]. Only a validator that was written for the old form does
             # that, so the change is intended. It counts only if a collection has become None, or the reverse.

@@ -160,7 +160,8 @@ class Story:
         if not harmed and "the code that fills it in has changed" in refusal:
             bank = self.live.module.Bank
             change_rows(bank.on(self.client), bank.rows, name=None)
-            refusal = Release(program, self.name).refusal(self.client)
+            new, shape_file = Release(program, self.name), new.shape_file  # The refused one would wait for a recheck.
+            new.shape_file, refusal = shape_file, new.refusal(self.client)
             yield self.show("NOT CURED", new, refusal) if "fills it in" in refusal else "cured by change_rows"
         if "the field is gone" in refusal or (refusal and not harmed):
             return

@@ -23,7 +23,7 @@ import _thread
 import os
 import threading
 from contextlib import suppress
-from time import monotonic
+from time import monotonic, sleep
 from typing import Any, ClassVar, Final
 
 from quorate.internals import has_local_socket
@@ -43,6 +43,7 @@ DIRECT_CALLS_MAX: Final = 8
 """With more calls at once in a batcher, batches get more done."""
 SHARING_S: Final = 0.25
 """For so long after a crowd or a conflict, calls queue although they could be direct."""
+_RETURN_MAX_S: Final = 0.003
 _SLEEP_MAX_S: Final = 10.0
 """The longest sleep of a waiting thread, and so the most that a skipped wake-up can cost it."""
 
@@ -234,6 +235,7 @@ class ThreadBatcher(BaseBatcher):
                     call.batch_clock = clock
                 run_at_once(self.new_batch(client, blocking_link(client, calls), cache, calls).settle())
                 self.step_back_in(cache)
+                self._let_callers_return(calls)
                 calls = []
             self.return_permit(cache, is_intact=True)
             self.start_driver(client)  # A call may have arrived after the last look at the queue.
@@ -249,6 +251,18 @@ class ThreadBatcher(BaseBatcher):
             self.requeue(calls)
             self.return_permit(cache, is_intact=False)
             self.start_driver(client)
+
+    def _let_callers_return(self, calls: list[MethodCall]) -> None:
+        """Yield to the threads whose calls have just ended, for at most half as long as those waited for the cluster.
+
+        A thread that calls again at once then joins the next batch. Otherwise eight such threads would take turns in
+        two groups, and need twice as many commits.
+        """
+        if self._hub or not calls:
+            return
+        deadline = monotonic() + min(calls[-1].cluster_s / 2, _RETURN_MAX_S)
+        while not self.open_calls.isdisjoint(calls) and monotonic() < deadline:
+            sleep(0)
 
     def is_crowded(self, now: float) -> bool:
         """Whether so many threads call that they had better share their fetches in a batch."""

@@ -11,15 +11,18 @@ transaction of each log writes the new generation, so that number is only in the
     after a transaction       the database has 7, and the log has 8
     after a checkpoint        the database has 8
 
-This allows two checks:
+This allows three checks:
 
 - A database belongs to a log if it has the log's generation or the previous generation.
+- After the first transaction of a log, its generation is written straight into a spare field of the database's header,
+  the *mark*. A database whose mark is ahead of its generation has lost its log, as a copy of the file alone has.
 - The latest generation is also written to a small file, the *note* (`raft.db-generation`), which stays until the files
-  are closed properly. If the database and its log do not reach the note's generation, a log was lost after a kill, or
-  an older database was put back.
+  are closed properly. If the database and its log do not reach the note's generation, an older database was put back.
 
-The note is not synced. It survives a kill, but after a power failure it may be old or missing, and then fewer faults
-are detected. Releases that know nothing of generations leave the number unchanged.
+The mark bypasses SQLite, so the log's copy of the first page lacks it. Any checkpoint therefore erases it, also that of
+a release which knows nothing of marks. It is written only once the log and its name are on the disk, so a power failure
+cannot leave a mark without its log. Neither the mark nor the note is synced. They survive a kill, but after a power
+failure they may be old or missing, and then fewer faults are detected.
 
 `check_wal` reads a log before SQLite opens it, and `FilePair` watches both files while they are open. A log consists of
 *frames*, each with one page. Its header has two *salts*, which change at each restart and which every frame
@@ -32,6 +35,7 @@ from __future__ import annotations
 import mmap
 import os
 import struct
+from contextlib import suppress
 from pathlib import Path
 
 from msgspec import Struct
@@ -56,6 +60,8 @@ _DATABASE_MAGIC = b"SQLite format 3\0"
 _PAGE_SIZES = frozenset(1 << power for power in range(9, 17))
 _GENERATION_AT = 40
 """Where SQLite keeps the schema_version in a database's first page."""
+_MARK_AT = 72
+"""The header has 20 bytes from here on that SQLite reserves and never reads."""
 
 Checksum = tuple[int, int]
 
@@ -238,8 +244,8 @@ class FilePair:
     """Watches an open database and its log through descriptors of its own. Each check costs some system calls.
 
     `SqliteFile` calls `opened` once SQLite has read the files. Before each transaction it calls `has_log` and then
-    reads `due`, and it calls `began` once a new generation is committed. At the end come `folded` (only after a last
-    checkpoint), `before_close` and `close`.
+    reads `due`, and it calls `began` and `mark` once a new generation is committed. At the end come `folded` (only
+    after a last checkpoint), `before_close` and `close`.
     """
 
     def __init__(self, path: Path) -> None:
@@ -248,7 +254,7 @@ class FilePair:
         self._note_path = path.with_name(path.name + "-generation")
         try:
             # Closed after SQLite's connection: closing it lets go of all locks that this process has on the file.
-            self._file = os.open(path, os.O_RDONLY)
+            self._file = os.open(path, os.O_RDWR)
         except FileNotFoundError as error:
             raise _gone(path) from error
         except OSError as error:
@@ -288,25 +294,35 @@ class FilePair:
 
     def opened(self, generation: int) -> None:
         """Record the generation that SQLite has read. Raises CorruptFile when there was a later one."""
-        if generation < self._noted():
+        noted = self._noted()
+        if noted == 0:  # No server writes this note, so the operator has accepted the older state.
+            self.mark(0)
+        elif generation < max(noted or 0, int.from_bytes(os.pread(self._file, 4, _MARK_AT))):
             raise CorruptFile(
                 self._path,
-                "it is older than what was last written to it. Either its write-ahead log was removed, emptied or "
-                "replaced after the server was killed, or an older file was put in its place, or it was copied while "
-                "the server ran",
+                f"it is older than what was last written to it. Either {self._log_path.name} was left behind, removed, "
+                "emptied or replaced after the server was killed, or an older file was put in its place, or it was "
+                "copied while the server ran. If no other server has the data and you accept losing the last writes, "
+                f"remove {self._log_path.name} and run `echo 0 > {self._note_path.name}` in its folder",
             )
         self._folded = self._latest = generation
         self.has_new_log()
 
-    def _noted(self) -> int:
-        """The generation in the note; 0 without one. A power failure may have left it empty."""
+    def _noted(self) -> int | None:
+        """The generation in the note, if there is one. A power failure may have left it empty."""
         try:
             return int(self._note_path.read_bytes())
         except FileNotFoundError, ValueError:
-            return 0
+            return None
         except OSError as error:
             self._note_failed("read", error)
-            return 0
+            return None
+
+    def mark(self, generation: int) -> None:
+        """Say in the database that a log on the disk has this generation."""
+        # No data depends on the mark, and the next checkpoint reports a disk that fails.
+        with suppress(OSError):
+            os.pwrite(self._file, generation.to_bytes(4), _MARK_AT)
 
     def _note_failed(self, verb: str, error: OSError) -> None:
         if not self._has_note_failed:

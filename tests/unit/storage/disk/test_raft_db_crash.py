@@ -131,8 +131,8 @@ class TestTornWrites:
             db.write(turn(append=entries(10, 80, size=5000)))
         expected = content_of(db)
         wal = (tmp_path / "raft.db-wal").read_bytes()
+        shutil.copy(tmp_path / "raft.db", tmp_path / "crashed")  # A write touches this file only after its sync.
         db.write(turn(append=entries(10, 10, size=9000)))
-        shutil.copy(tmp_path / "raft.db", tmp_path / "crashed")
         torn = (tmp_path / "raft.db-wal").read_bytes()
         db.close()
         changed = [at for at in range(HEADER, len(wal), FRAME) if wal[at : at + FRAME] != torn[at : at + FRAME]]

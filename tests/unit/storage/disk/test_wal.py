@@ -7,7 +7,7 @@ import os
 import shutil
 import sqlite3
 from collections.abc import Callable, Iterator
-from contextlib import nullcontext, suppress
+from contextlib import closing, nullcontext, suppress
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +17,8 @@ from storage.disk.data_check import check_data_dir
 from storage.disk.data_dir import DataDir
 from storage.disk.raft_db import RaftDb
 from storage.disk.raft_messages import RaftLoaded
+from storage.disk.sqlite_file import SqliteFile
+from storage.disk.wal import FilePair
 from storage.errors import CorruptFile, FileGone, StorageError, SyncError
 from tests.unit.storage.disk.journals import content_of, entries, new_journal, stored, turn
 
@@ -190,6 +192,36 @@ class TestAfterAKill:
             with pytest.raises(CorruptFile, match=complaint):
                 RaftDb(folder / "raft.db")
 
+    @pytest.mark.parametrize("is_log_empty", [False, True])
+    def test_a_copy_of_the_file_alone_opens_only_on_purpose(self, tmp_path, journal, is_log_empty):
+        copy = tmp_path / "copy"
+        copy.mkdir()
+        shutil.copy(journal._path, copy)
+        if is_log_empty:
+            log_of(copy).touch()
+
+        for _ in range(2):
+            with pytest.raises(CorruptFile, match=r"raft\.db-wal was left behind.*`echo 0 > raft\.db-generation`"):
+                RaftDb(copy / "raft.db")
+        (copy / "raft.db-generation").write_text("0\n")
+        for _ in range(2):  # The word is needed only once, even if nothing is written.
+            assert stored(copy).entries == content_of(journal).entries[:-10]
+        db = RaftDb(copy / "raft.db")
+        for index in range(40, 44):
+            db.write(turn(append=entries(index, index)))
+        assert stored(killed(db, tmp_path)) == content_of(db)
+        db.close()
+
+    def test_a_copy_opens_after_another_program_has_only_folded_the_log(self, tmp_path, journal):
+        """The previous release does that if it starts and stops without a write."""
+        folder = killed(journal, tmp_path)
+        with closing(sqlite3.connect(folder / "raft.db")) as connection:
+            connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
+        (folder / "raft.db-generation").unlink()
+
+        assert [file.name for file in folder.iterdir()] == ["raft.db"]
+        assert stored(folder) == content_of(journal)
+
     def test_check_reports_a_lost_log(self, tmp_path: Path) -> None:
         """Of both files."""
         data_dir = DataDir.open(tmp_path / "data")
@@ -214,6 +246,36 @@ class TestAfterAKill:
         db = RaftDb(folder / "raft.db")
         assert (db.server_id, db.is_fresh) == ("server-2", True)
         db.close()
+
+
+def test_a_power_cut_never_leaves_a_mark_without_its_log(tmp_path, monkeypatch):
+    """In the worst cut, the mark has reached the disk, and nothing else that was not synced."""
+    folder, cuts, is_named = tmp_path / "data", [], []
+    folder.mkdir()
+    mark, sync_name = FilePair.mark, SqliteFile._sync_name_of_log
+
+    def mark_and_cut(pair, generation):
+        mark(pair, generation)
+        cuts.append(tmp_path / f"cut-{len(cuts)}")
+        cuts[-1].mkdir()
+        for name in ["raft.db", *["raft.db-wal"] * len(is_named)]:
+            shutil.copy(folder / name, cuts[-1])
+
+    monkeypatch.setattr(FilePair, "mark", mark_and_cut)
+    monkeypatch.setattr(SqliteFile, "_sync_name_of_log", lambda file: (sync_name(file), is_named.append(True)))
+    new_journal(folder).close()
+    for first in (2, 5):
+        is_named.clear()
+        db = RaftDb(folder / "raft.db")
+        db.write(turn(hard_state=1, append=entries(first, first)))
+        db.write(turn(append=entries(first + 1, first + 1, size=PAGES_TO_CHECKPOINT * 4096)))
+        log_of(folder).unlink()
+        is_named.clear()
+        db.write(turn(append=entries(first + 2, first + 2)))
+        db.close()
+    monkeypatch.undo()
+
+    assert [stored(cut).entries[-1][1] for cut in cuts[-6:]] == [2, 3, 4, 5, 6, 7]
 
 
 def test_after_a_clean_stop_an_older_copy_is_opened(tmp_path: Path, journal: RaftDb, older: Path) -> None:

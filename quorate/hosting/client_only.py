@@ -5,12 +5,13 @@ This is for a background worker or a one-off task, which has a replica's setting
 to return the seconds that it should sleep, and here there are none.
 
 `refuse_stray_store` is for a process in which somebody has forgotten QUORATE_CLIENT_ONLY, and which would silently
-write to a new, empty store.
+write to a new, empty store. `refuse_new_relative_folder` is for one that starts in another folder than its data.
 """
 
 from __future__ import annotations
 
 import os
+import shlex
 from collections.abc import Iterator
 from contextlib import suppress
 
@@ -98,3 +99,17 @@ def refuse_stray_store(config: NodeConfig) -> None:
                     f"running server, {address}. To use that server, set {CLIENT_ONLY}=true. If you do want a "
                     f"separate store, set QUORATE_DATA_DIR, or set {VARIABLE} to an empty value"
                 )
+
+
+def refuse_new_relative_folder(config: NodeConfig) -> None:
+    """Raise ConfigError if a start in another working directory would get an empty store, and nobody would see that."""
+    # A server with peers or backups gets its data from those, and somebody at a terminal reads the line in the log.
+    if config.data_dir.is_absolute() or config.peers or config.backup_to or os.isatty(2):
+        return
+    if not os.path.lexists(config.data_dir):
+        raise ConfigError(
+            f"there is no data directory {config.data_dir.absolute()}. Quorate creates one at a relative path only in "
+            "a terminal, because a program that starts in another folder would otherwise get an empty store unnoticed. "
+            f"If your data is elsewhere, set QUORATE_DATA_DIR to its absolute path. To use a running server, set "
+            f"{CLIENT_ONLY}=true. For a new, empty store, run `mkdir -p {shlex.quote(str(config.data_dir))}`"
+        )

@@ -1,5 +1,6 @@
 """A server warns before its container harms it, and an ordinary life gives no warning."""
 
+import os
 import re
 import signal
 import subprocess
@@ -7,6 +8,8 @@ import sys
 
 import pytest
 
+from quorate import ConfigError, NodeConfig
+from quorate.hosting.client_only import refuse_new_relative_folder
 from tests.support.command import environment, run
 from tests.support.hosting import HOLD, Host
 from tests.support.pages import programs
@@ -209,3 +212,31 @@ def test_a_lone_host_with_a_setting_of_production_warns_of_an_empty_store(tmp_pa
     with host.running("-c", programs("README.md")[0]) as process:
         assert process.wait(DEADLINE_S) == 0
     assert "new, empty store" in str(alarms(host.log))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("starter", [(), ("-m", "quorate", "run", "--", sys.executable)], ids=["hosted", "run"])
+def test_a_program_in_a_new_folder_gets_a_store_only_after_mkdir(tmp_path, starter):
+    host = Host(tmp_path / "host")
+    host.data_dir.rmdir()
+    with host.running(*starter, "-c", programs("README.md")[0]) as process:
+        assert process.wait(DEADLINE_S) != 0
+    assert re.search(r"QUORATE_DATA_DIR.*QUORATE_CLIENT_ONLY.*`mkdir -p quorate-data`", host.log)
+    assert not host.data_dir.exists()
+
+    host.data_dir.mkdir()
+    with host.running(*starter, "-c", programs("README.md")[0]) as process:
+        assert process.wait(DEADLINE_S) == 0
+
+
+@pytest.mark.parametrize("cause", ["a terminal", "peers", "backups", "an absolute path"])
+def test_a_new_data_directory_is_allowed_with(tmp_path, monkeypatch, cause):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(os, "isatty", lambda descriptor: False)
+    config = NodeConfig("data")
+    with pytest.raises(ConfigError, match="mkdir -p data"):
+        refuse_new_relative_folder(config)
+
+    monkeypatch.setattr(os, "isatty", lambda descriptor: descriptor == 2 and cause == "a terminal")
+    settings = {"peers": {"peers": ["127.0.0.1:1"]}, "backups": {"backup_to": "backups"}}.get(cause, {})
+    refuse_new_relative_folder(NodeConfig(tmp_path / "data" if cause == "an absolute path" else "data", **settings))

@@ -28,6 +28,7 @@ class Host:
         self.port = free_ports(2)
         self.address = f"127.0.0.1:{self.port + 1}"
         self.data_dir = folder / "quorate-data"
+        self.data_dir.mkdir()
         self.variables = {"QUORATE_BIND": self.address, "QUORATE_HTTP": "off"}
 
     @property

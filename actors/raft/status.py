@@ -58,6 +58,8 @@ class PeerStatus(Struct, frozen=True, kw_only=True):
     heard_s_ago: float | None = None
     stalled: bool | None = None
     """Whether it answers the leader, but stores no entries."""
+    unfit: bool = False
+    """Whether the leader finds it silent, stalled or still loading its data. Followers hear this from the leader."""
     snapshot: dict[str, int] | None = None
     """How far a snapshot has come on its way there."""
     quarantined: bool | None = None
@@ -316,6 +318,7 @@ def _peer(core: RaftCore, server: Server) -> PeerStatus:
         lag=None if match is None else max(core.state.engine.commit - match, 0),
         heard_s_ago=_heard_s_ago(core, server.id),
         stalled=_is_stalled(core, server.id) if core.state.engine.is_leader else None,
+        unfit=bool(core.state.leader) and server.id in core.state.unfit_peers,
         snapshot=asdict(transfer) if transfer else None,
         quarantined=_is_quarantined(core, server.id),
     )

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import fcntl
 import re
 import shutil
+import sys
 from typing import Any
 
 import pytest
@@ -117,6 +119,45 @@ def test_a_killed_server_and_a_lost_quorum(browser: Browser, cluster: Cluster) -
         "a healthy cluster again",
         lambda seen: seen["title"] == "Healthy" and set(statuses(seen).values()) == {"alive"},
     )
+
+
+LOADS_WHEN_UNLOCKED = """
+import fcntl
+from cli import main
+from storage.disk.raft_db import RaftDb
+
+def load_when_unlocked(db, load=RaftDb.load):
+    with db._path.with_name("loading").open("a") as lock:
+        fcntl.flock(lock, fcntl.LOCK_SH)
+        return load(db)
+
+RaftDb.load = load_when_unlocked
+main()
+"""
+
+
+def test_a_voter_that_is_still_loading_is_not_spare(browser: Browser, cluster: Cluster) -> None:
+    """Gossip has it alive, so a follower knows this only from its leader."""
+    cluster.form(3)
+    watched, returning = cluster.followers()
+    browser.open(watched)
+    returning.kill()
+    browser.wait("the loss", lambda seen: statuses(seen).get(returning.name) == "failed")
+
+    returning.program = (sys.executable, "-P", "-c", LOADS_WHEN_UNLOCKED)
+    with (returning.data_dir / "loading").open("a") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        returning.start()
+        seen = browser.wait(
+            "the warning",
+            lambda seen: set(statuses(seen).values()) == {"alive"} and "is still loading its data" in seen["verdict"],
+        )
+        assert (seen["title"], seen["level"]) == ("Warning", "warn")
+        for server in watched, cluster.leader():
+            health = server.ask("health")
+            assert (health["healthy"], health["ready"]) == (True, True)
+            assert f"wait if {returning.name} is still loading" in str(health["warnings"])
+    browser.wait("a spare voter", lambda seen: "1 more voter can fail without harm" in seen["verdict"])
 
 
 def test_an_empty_replacement_says_what_it_waits_for(browser: Browser, cluster: Cluster) -> None:

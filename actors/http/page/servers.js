@@ -30,7 +30,7 @@ export function spareVoters() {
   const alive = new Set(members.filter((member) => member.status === "alive").map((member) => member.id));
   const voters = peers.filter((peer) => peer.voter);
   if (!members.length || !voters.length) return null;
-  return voters.filter((voter) => alive.has(voter.id)).length - (Math.floor(voters.length / 2) + 1);
+  return voters.filter((voter) => alive.has(voter.id) && !voter.unfit).length - (Math.floor(voters.length / 2) + 1);
 }
 
 /** The members that are suspect or failed. */

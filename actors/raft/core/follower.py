@@ -130,7 +130,7 @@ class Follower:
     def on_heartbeat(self, leader: str, heartbeat: Heartbeat) -> None:
         """Learn the leader's commit index (rule 3) and how far it has applied the log, and answer if asked."""
         state = self._state
-        state.commit_stalled_s = heartbeat.stalled_s
+        state.commit_stalled_s, state.unfit_peers = heartbeat.stalled_s, heartbeat.unfit
         if leader in state.divergence.leaders:
             return
         self.hear_commit(heartbeat.commit)

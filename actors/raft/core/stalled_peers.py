@@ -33,6 +33,8 @@ from transport.telemetry.logs import logger
 
 BEHIND_S: Final = 60.0
 CHUNK_S: Final = 30.0
+SILENT_S: Final = 5.0
+"""A peer that has not answered its leader for longer is reported as down, in every profile."""
 
 _log = logger("quorate.raft")
 
@@ -57,7 +59,8 @@ class StalledPeers:
     def look(self) -> bool:
         """Judge every peer, and return whether that needs a probe. To be called once a heartbeat.
 
-        This also sets `state.commit_stalled_s`, which heartbeats, `health` and broken_links.py use.
+        This also sets `state.commit_stalled_s`, which heartbeats, `health` and broken_links.py use, and
+        `state.unfit_peers`.
         """
         state = self._state
         commit = state.engine.commit
@@ -92,7 +95,11 @@ class StalledPeers:
                     self._stall(peer, lag)
                 else:
                     needs_probe = True
+        state.unfit_peers = tuple(peer for peer, progress in self._leader.progress.items() if self._is_unfit(progress))
         return needs_probe
+
+    def _is_unfit(self, progress: PeerProgress) -> bool:
+        return progress.lag.is_stalled or progress.is_loading or self._leader.silent_s(progress) > SILENT_S
 
     def probe(self) -> None:
         """Give every disk something to store, unless an entry is on its way or the last probe was a moment ago."""

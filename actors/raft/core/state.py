@@ -254,6 +254,8 @@ class RaftState:
     """After a start or a leader's snapshot, this server is *loading* until it has applied this index. 0 otherwise."""
     commit_stalled_s: int = 0
     """How long the leader's entries have waited with none committed, as of its last heartbeat."""
+    unfit_peers: tuple[str, ...] = ()
+    """The peers that the leader finds silent, stalled or still loading, as of its last heartbeat."""
     holds_back_until: float = -inf
     """Until then this server lets the others stand for election first (broken_links.py)."""
     divergence: Divergence = field(factory=Divergence)

@@ -14,7 +14,10 @@ from tests.unit.actors.reconciler.harness import member
 def cluster(zones: str, stalled: str = "", tag: str = "zone") -> tuple[RaftStatus, MembersView]:
     """A leader's view of the voters a, b, c and so on, with a letter for the zone of each, or "-" for no tag."""
     tags = {id_: {} if zone == "-" else {tag: zone} for id_, zone in zip("abcde", zones, strict=False)}
-    peers = [PeerStatus(id=id_, name=id_, voter=True, heard_s_ago=0.1, lag=7, stalled=id_ in stalled) for id_ in tags]
+    peers = [
+        PeerStatus(id=id_, name=id_, voter=True, heard_s_ago=0.1, lag=7, stalled=id_ in stalled, unfit=id_ in stalled)
+        for id_ in tags
+    ]
     members = MembersView([replace(member(id_), tags=tags[id_]) for id_ in tags], "a")
     return RaftStatus(peers=peers, voters=[*tags], quorum=True), members
 

@@ -436,12 +436,15 @@ class PersistenceActor(Actor):
         # A stuck disk is noticed here and not in the job, because the job would wait behind the stuck call.
         since = self._jobs.waits_since if self._data_dir.thread.is_busy else None
         if since is not None and since != self._reported_call and self.context.now() - since >= STUCK_S:
-            self._reported_call = since
-            _log.warning(
-                "a write to %s has not finished after %.0f s. The disk is slow, busy or stuck; check the kernel's log",
-                self._data_dir.path,
-                self.context.now() - since,
-            )
+            waited_s = self.context.now() - since
+            if not self.context.was_starved(waited_s):
+                self._reported_call = since
+                _log.warning(
+                    "a write to %s has not finished after %.0f s. The disk is slow, busy or stuck; check the kernel's "
+                    "log",
+                    self._data_dir.path,
+                    waited_s,
+                )
         if not self._is_check_due:
             self._is_check_due = True
             self._jobs.add(self._check_files())
@@ -552,7 +555,8 @@ class PersistenceActor(Actor):
         if elapsed_s >= STALL_S:
             self._latency.stalled(ended)
             what = f"a commit of {file}" if file else "tidying the files"
-            _log.warning("%s took %.0f ms: the disk is slow or busy", what, elapsed_s * 1000)
+            if not self.context.was_starved(elapsed_s):
+                _log.warning("%s took %.0f ms: the disk is slow or busy", what, elapsed_s * 1000)
 
     def _fail(self, error: StorageError) -> NoReturn:
         """Handle an error of the disk, and raise.

@@ -454,6 +454,10 @@ class Context:
         """Whether the sender is a client with so much left to read that it should get short answers only."""
         return self._life.system.is_full(sender)
 
+    def was_starved(self, stall_s: float) -> bool:
+        """Whether a lack of processor time explains a stall that lasts until now. That has its own warning."""
+        return self._life.system.handler_watch.starvation.explains(stall_s)
+
     def excuse(self) -> None:
         """Suppress the warning that the running handler is slow, because that handler logs its own warning."""
         watch = self._life.system.handler_watch

@@ -4,6 +4,8 @@
 too long (`look`), and that of any other code which blocks the loop, such as the program's own (`look_at_loop`). A slow
 handler that ends between two looks is logged without a stack (`finished`). `LoopLag` measures by how much timers are
 late, which gossip needs in order not to blame other servers for this server's delays.
+
+No code is blamed for a stall during which the process has had too little processor time (starvation.py).
 """
 
 from __future__ import annotations
@@ -16,6 +18,7 @@ from contextlib import suppress
 from math import inf
 from typing import TYPE_CHECKING, Final
 
+from actors.runtime.starvation import Starvation
 from transport.telemetry.logs import logger
 
 if TYPE_CHECKING:
@@ -72,6 +75,7 @@ class HandlerWatch:
         """The latest block: when it was last seen, how long it had lasted, and the name of the blocking function."""
         self._watched_thread = threading.get_ident()
         """The event loop's thread, in which this object has to be created."""
+        self.starvation = Starvation(period_s)
         self._stopped = threading.Event()
         self._thread: threading.Thread | None = None
 
@@ -95,6 +99,9 @@ class HandlerWatch:
         elapsed_s = self._clock() - began
         if elapsed_s < (HANGS_S if running is self.excused else self.slow_s):
             return
+        # A handler that hangs needs its stack even on a starved server.
+        if elapsed_s < HANGS_S and self.starvation.explains(elapsed_s):
+            return
         stack = "".join(stack_of(self._watched_thread).format())
         self._reported = running
         log.warning(
@@ -115,7 +122,8 @@ class HandlerWatch:
             where = stack[-1].name
             if why := self.explain():
                 log.error("%s. It is currently at\n%s", why, "".join(stack.format()))
-            elif self.current is None:  # Otherwise `look` logs the stack, with the handler's name.
+            # During a handler, `look` logs the stack, with the handler's name.
+            elif self.current is None and not self.starvation.explains(blocked_s):
                 log.warning(
                     "the event loop has been blocked for %.0f s, and this server cannot respond until the loop "
                     "continues. Move blocking calls to a thread. The loop is currently at\n%s",
@@ -136,12 +144,15 @@ class HandlerWatch:
         if running is self.excused:
             return
         actor, kind, began = running
-        log.warning("%s took %.0f ms to handle %s", actor, (self._clock() - began) * 1000, kind)
+        took_s = self._clock() - began
+        if not self.starvation.explains(took_s):
+            log.warning("%s took %.0f ms to handle %s", actor, took_s * 1000, kind)
 
     def _run(self) -> None:
         while not self._stopped.wait(self._period_s):
             # The thread has to outlive a shortage of memory.
             with suppress(MemoryError):
+                self.starvation.sample()
                 self.look()
                 self.look_at_loop()
 

@@ -191,6 +191,10 @@ class _Context:
     def every(self, period_s: float, message: object) -> None:
         """Nobody touches the files of a simulated disk, so nobody has to look at them."""
 
+    def was_starved(self, _stall_s: float) -> bool:
+        """A simulated server has all the time that it wants."""
+        return False
+
     def excuse(self) -> None:
         """No runtime times the handlers here."""
 

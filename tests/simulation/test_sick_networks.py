@@ -6,10 +6,12 @@ from unittest import mock
 
 import pytest
 from attrs import evolve
+from msgspec.structs import replace
 
 from actors.config import RAFT_TIMING
 from actors.console.views import health_view
 from actors.gateway.operations.health_verdict import with_verdict
+from actors.raft.core.broken_links import BrokenLinks
 from actors.raft.core.leader import BATCH_BYTES, WINDOW_MESSAGES
 from tests.simulation import timed_cluster
 from tests.simulation.agreement import why_not_agreed
@@ -82,6 +84,21 @@ def test_a_sick_leader_costs_one_election(profile, voters, direction):
     with running(profile, voters=voters) as cluster, elections(cluster, 1):
         cluster.simulation.large_writer.check_sick_leader(direction)
         assert all(write(cluster, 5) for _ in range(3))
+
+
+def test_a_leader_soon_asks_again_if_its_probes_have_crossed_entries(monkeypatch):
+    """In the first round, each receiver has a longer log than the probe names, and so would not vote."""
+    asked_at, ask, arrive = [], BrokenLinks._ask_for_probes, BrokenLinks.on_probe_arrived
+    monkeypatch.setattr(BrokenLinks, "_ask_for_probes", lambda self: (asked_at.append(self._state.now), ask(self)))
+    monkeypatch.setattr(
+        BrokenLinks,
+        "on_probe_arrived",
+        lambda self, sender, report: arrive(self, sender, replace(report, would_vote=len(asked_at) > 1)),
+    )
+    with running(voters=4) as cluster, elections(cluster, 1):
+        lose_large_packets(cluster, cluster.leader)
+        write(cluster, 15)
+    assert asked_at[1] - asked_at[0] < 2
 
 
 def test_a_server_that_gave_way_lets_the_others_win_the_next_elections():

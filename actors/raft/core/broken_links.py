@@ -40,6 +40,9 @@ BROKEN_S: Final = 12.0
 PROBE_BYTES: Final = 10_000
 """A probe fills even a jumbo frame."""
 PROBE_EVERY_S: Final = 5.0
+PROBE_AGAIN_S: Final = 0.5
+"""If all probes have arrived but found no voter who would be elected, we ask again so soon. Entries that were still
+arriving may have made each sender's log look shorter than its receiver's."""
 SILENT_TIMEOUTS: Final = 3
 """The silence lasts this many election timeouts, which leaves time for a split vote."""
 BACKOFF_MIN_S: Final = 30.0
@@ -92,10 +95,13 @@ class BrokenLinks:
         """Begin or end the silence. To be called once a heartbeat."""
         state = self._state
         if state.commit_stalled_s >= STALL_S and state.now >= self._next_try_at and self._is_in_the_way():
-            if state.now - self._probed_at >= PROBE_EVERY_S:
+            waited_s, voters = state.now - self._probed_at, self._other_followers()
+            if waited_s >= PROBE_EVERY_S:
                 self._ask_for_probes()
-            elif any(self._could_lead(voter) for voter in self._other_followers()):
+            elif any(map(self._could_lead, voters)):
                 self._give_way()
+            elif waited_s >= PROBE_AGAIN_S and len(self._arrived) == len(voters) * (len(voters) - 1):
+                self._ask_for_probes()
         state.outbox.is_silent = state.now < self._silent_until
 
     def send_probes(self, sender: str, request: ProbeLinks) -> None:

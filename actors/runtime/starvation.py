@@ -20,7 +20,7 @@ WARN_EVERY_S: Final = 60.0
 _WINDOW_MIN_S: Final = 2.0
 """A container's limit takes the processor away in bursts, so a short stall is judged together with the time before."""
 _SAMPLES: Final = 240
-_STARVED_SHARE: Final = 0.25
+_STARVED_SHARE: Final = 0.4
 """A process that gets at most this share of the time that it wants is starved."""
 
 

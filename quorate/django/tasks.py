@@ -44,7 +44,7 @@ from quorate.django.outbox import SqlOutbox, is_from_outbox, new_token
 from quorate.django.outbox_tables import INSTALL_ADVICE, configured_databases, is_installed
 from quorate.django.sweeper import Sweeper
 from quorate.django.task_libraries import calling_library, library_of
-from quorate.django.task_store import TaskRow, Tasks, queue_name_in, shared_client, storable_time, tasks_of
+from quorate.django.task_store import Attempt, TaskRow, Tasks, queue_name_in, shared_client, storable_time, tasks_of
 from quorate.django.transactions import open_transaction
 from quorate.django.values import plain_json
 from quorate.internals import method_counts_of
@@ -122,6 +122,8 @@ class TaskBackend(BaseTaskBackend):
     """
 
     supports_defer = supports_async_task = supports_get_result = True
+    _imported = frozenset[str]()
+    """The paths of the tasks that this backend's workers have imported. A failed import must use up no attempt."""
 
     def __init__(self, alias: str, params: dict[str, Any]) -> None:
         super().__init__(alias, params)
@@ -224,7 +226,8 @@ class TaskBackend(BaseTaskBackend):
     def _run(self, task_id: str) -> None:
         """Make one attempt at a task. This is the handler of the worker's consumer."""
         queue = self._queue(queue_name_in(task_id))
-        row = queue.find(task_id)
+        attempt = Attempt(f"{socket.gethostname()}:{os.getpid()}", now(), self._attempts)
+        row = self._begin(queue, task_id, attempt)
         if row is None or row.finished_at:
             return  # An earlier attempt has saved the outcome, but its worker did not get to remove the item.
         try:
@@ -239,15 +242,13 @@ class TaskBackend(BaseTaskBackend):
                 "cannot import the task %s, and will try again in case a deploy brings it: %s", row.path, error
             )
             raise Retry(delay_s=_IMPORT_PAUSE_S) from error
-        if len(row.worker_ids) >= self._attempts:
-            self._finish(row, RuntimeError("in every attempt, the task's worker died or could not save the result"))
+        if row.last_attempted_at != attempt.began_at:
+            if len(row.worker_ids) >= self._attempts:
+                self._finish(row, RuntimeError("in every attempt, the task's worker died or could not save the result"))
+            else:
+                self._imported |= {row.path}
+                self._run(task_id)
             return
-        row.status, row.last_attempted_at = "RUNNING", now()
-        row.started_at = row.started_at or row.last_attempted_at
-        row.worker_ids.append(f"{socket.gethostname()}:{os.getpid()}")
-        with outside_time_limit():  # Waiting for the cluster does not count towards the consumer's time limit.
-            # We repeat the save if its response is lost. Raising would use up an attempt without running the task.
-            _through_outage(partial(queue.save, row))
         try:
             row.value_json = json.dumps(plain_json(self._call(task, row), "the return value of a task"))
         except BaseException as error:
@@ -267,6 +268,12 @@ class TaskBackend(BaseTaskBackend):
             self._finish(row)
         except TooLarge as error:  # The return value does not fit into the store, so the task fails.
             self._finish(row, error)
+
+    def _begin(self, queue: Tasks, task_id: str, attempt: Attempt) -> TaskRow | None:
+        """Get a task's row. If its function has been imported before, the same request marks it as running."""
+        with outside_time_limit():  # Waiting for the cluster does not count towards the consumer's time limit.
+            # We repeat the call if its response is lost. Raising would use up an attempt without running the task.
+            return _through_outage(partial(queue.begin, task_id, attempt, self._imported))
 
     def _call(self, task: Any, row: TaskRow) -> Any:
         """Call the task's function within its time limit, and return the function's result."""

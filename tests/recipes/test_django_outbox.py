@@ -66,6 +66,18 @@ def enqueue_as_tenant(then=lambda: None):
         on_commit(then)
         assert note.get_result(note.enqueue().id).status == "READY"
 
+@tasks.task
+def enter_tenant():
+    before = django.db.connection.schema_name
+    django.db.connection.set_schema("acme")
+    return before
+
+def work_in_tenants():
+    results = [enter_tenant.enqueue() for _ in range(5)]
+    with tasks.default_task_backend.worker():
+        wait_until("all have run", lambda: all(one.refresh() or one.is_finished for one in results))
+    assert {one.return_value for one in results} == {"public"}
+
 def die_as_tenant():
     enqueue_as_tenant(lambda: os._exit(0))
 
@@ -169,6 +181,7 @@ def test_an_outbox_of_each_tenant_is_refused_and_the_shared_one_works(site, post
         site.call(function)
         site.call("work")
         (site.folder / "notes").unlink()
+    site.call("work_in_tenants")
 
 
 def test_each_step_of_the_upgrade_gets_its_advice_and_none_blocks_migrate(site):

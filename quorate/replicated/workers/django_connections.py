@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import Awaitable, Callable
+from typing import Any
 
 from transport.telemetry.logs import logger
 
@@ -75,8 +76,16 @@ def _close_connections(*, is_last: bool = False, is_shared: bool = False) -> Non
             elif not is_shared:
                 connection.close_if_unusable_or_obsolete()
                 connection.queries_log.clear()
+                _leave_tenant(connection)
         except Exception:  # The job's own outcome stands.
             _log.warning("cannot close the connection to Django's database %r", connection.alias, exc_info=True)
         # Have Django test the connection at its next use. Otherwise, after a restart of the database, one job would
         # fail on each thread.
         connection.health_check_enabled, connection.health_check_done = True, False
+
+
+def _leave_tenant(connection: Any) -> None:
+    """django-tenants keeps a tenant on the connection until the middleware of the next request replaces it."""
+    public = getattr(sys.modules["django.conf"].settings, "PUBLIC_SCHEMA_NAME", "public")
+    if hasattr(connection, "set_schema_to_public") and connection.schema_name != public:
+        connection.set_schema_to_public()

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from datetime import date, datetime, timedelta, timezone
 from decimal import Decimal
 from enum import Enum
+from functools import partial
 from itertools import product
 from threading import Event, Timer
 from unittest.mock import Mock, patch
@@ -442,7 +443,7 @@ class Tasks(SimpleTestCase):
             return queue.save(row, *keep_s)
 
         refusals = [StoreFull("full"), StoreFull("full")]
-        full = Mock(due=queue.due, find=queue.find, save=save)
+        full = Mock(due=queue.due, begin=queue.begin, find=queue.find, save=save)
         self.enterContext(patch("quorate.django.tasks._FULL_PAUSE_S", 0))
         with patch.object(TaskBackend, "_queue", return_value=full), self.assertLogs("quorate.django"):
             assert (status_after(60, result), result.attempts, refusals) == ("SUCCESSFUL", 1, [])
@@ -488,19 +489,22 @@ class Tasks(SimpleTestCase):
         result, queue, finished = repeat.enqueue("a", 1), tasks_of("default", "default"), Mock()
         errors = iter([NoLeader, OutcomeUnknown, None] * 2)  # The start and the outcome each meet an outage.
 
-        def save(*args):
+        def in_outage(method, *args):
             if (error := next(errors, None)) is NoLeader:
                 time.sleep(0.6)
                 raise error("away")
-            is_saved = queue.save(*args)
+            returned = method(*args)
             if error:
                 raise error("the response is lost")
-            return is_saved
+            return returned
+
+        troubled = Mock(due=queue.due, begin=partial(in_outage, queue.begin), save=partial(in_outage, queue.save))
 
         tasks.signals.task_finished.connect(receiver := lambda task_result, **_: finished(task_result.id))
         self.addCleanup(tasks.signals.task_finished.disconnect, receiver)
         with (
-            patch.object(TaskBackend, "_queue", return_value=Mock(due=queue.due, find=queue.find, save=save)),
+            patch.object(TaskBackend, "_queue", return_value=troubled),
+            patch.object(TaskBackend, "_imported", frozenset([repeat.module_path])),
             patch("quorate.django.tasks._RECORD_S", 0),
             TaskBackend("default", {"OPTIONS": {"time_limit_s": 0.5}}).worker(),
         ):
@@ -531,7 +535,9 @@ class Tasks(SimpleTestCase):
             return queue.find(task_id)
 
         with (
-            patch.object(TaskBackend, "_queue", return_value=Mock(due=queue.due, find=find, save=queue.save)),
+            patch.object(
+                TaskBackend, "_queue", return_value=Mock(due=queue.due, begin=queue.begin, find=find, save=queue.save)
+            ),
             self.assertLogs("quorate.consume"),
             TaskBackend("default", {"OPTIONS": {"time_limit_s": 0.5}}).worker(),
         ):

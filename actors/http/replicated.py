@@ -127,7 +127,8 @@ class ReplicatedApi:
             start = prefix + stored_key(request.query["find"], [row.key[len(prefix) :] for row in first.rows])
         page = await self._browse(Browse("rows", prefix, within, start, flag(request, "reverse")), request)
         items = _rows(prefix, page.rows)
-        return json_response({"items": items, "total": page.total, "before": page.before, **_around(page)})
+        found = {"found": any(row.key == start for row in page.rows)} if "find" in request.query else {}
+        return json_response({"items": items, "total": page.total, "before": page.before, **found, **_around(page)})
 
     async def queues(self, request: web.Request) -> web.Response:
         """Answer with the fullest queues of all classes, or of one, and with the sum of them all."""

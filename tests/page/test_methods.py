@@ -70,3 +70,17 @@ def test_a_slow_method_and_a_hot_row_are_at_the_top(browser, cluster, tmp_path):
     browser.resize(NARROW)
     browser.save_part("methods-panel", tmp_path / "narrow.png")
     assert browser.run("return document.documentElement.scrollWidth <= innerWidth")
+
+
+def test_the_slowest_method_is_shown_although_others_take_more_time_in_all(browser, cluster):
+    (server,) = cluster.form(1).servers
+    table = MethodTable()
+    for number in range(8):
+        for _ in range(100):
+            table.count(("shop", f"quick_{number}"), 0.01, 0, 0, 0, (0, 0, ""))
+    table.count(("shop", "slow"), 0.5, 0, 0, 0, (0, 0, ""))
+    server.ask(REPORT, {"methods": table.take()})
+
+    browser.open(server)
+    rows = browser.wait("the methods", lambda seen: seen["methods"])["methods"]
+    assert [row[0] for row in rows[5:]] == ["slow shop"]

@@ -8,6 +8,8 @@ from transport import keys
 
 pytestmark = [pytest.mark.page, pytest.mark.cluster, pytest.mark.timeout(120)]
 
+SIZES = "return document.getElementById('sizes-table').textContent"
+
 
 def test_the_link_shows_a_closed_server_live_and_through_its_restart(browser, cluster, tmp_path):
     """The token leaves the address bar, and lasts over a reload."""
@@ -36,3 +38,6 @@ def test_the_link_shows_a_closed_server_live_and_through_its_restart(browser, cl
         browser.wait("that it is back", lambda seen: seen["title"] == "Healthy")
         server.put("seat", "bob")
         browser.wait("the change", lambda seen: [row[:2] for row in seen["keys"]] == [["seat", "bob"]])
+        browser.wait("the key's size", lambda _: "keys without a slash" in browser.run(SIZES))
+    seen = browser.wait("that the command has ended", lambda seen: "quorate page" in seen["title"])
+    assert "the server may be well" in seen["verdict"]

@@ -3,9 +3,13 @@
 const SERVER_TIMEOUT_S = 1.5;
 const GRACE_MS = 1500; // The page waits this much longer, so that a slow part of the server says so itself.
 const TOKEN_KEY = "quorate-token";
+const RELAYED_KEY = "quorate-relayed";
 
 /** The server does not answer at all. */
 export class Gone extends Error {}
+
+/** The command `quorate page`, which passes this page's requests on, does not answer.  The server may be well. */
+export class RelayGone extends Gone {}
 
 /** The server answers with an error; `status` is that of HTTP. */
 export class Refused extends Error {
@@ -29,8 +33,10 @@ function refusal(status, message) {
 }
 
 let token = "";
+let isRelayed = false;
 try {
   token = sessionStorage.getItem(TOKEN_KEY) ?? "";
+  isRelayed = sessionStorage.getItem(RELAYED_KEY) === "true";
 } catch {
   // The browser keeps nothing for this page: the token lasts as long as it does.
 }
@@ -40,6 +46,7 @@ export function useToken(given) {
   token = given;
   try {
     sessionStorage.setItem(TOKEN_KEY, given);
+    sessionStorage.setItem(RELAYED_KEY, String(isRelayed));
   } catch {
     // As above.
   }
@@ -49,6 +56,7 @@ export function useToken(given) {
 export function useTokenOfLink() {
   const given = new URLSearchParams(location.hash.slice(1)).get("token");
   if (!given || !/^[\w-]+$/.test(given)) return false;
+  isRelayed = true;
   useToken(given);
   history.replaceState(null, "", location.pathname + location.search);
   return true;
@@ -90,7 +98,7 @@ async function request(url, signal) {
   try {
     return await fetch(url, { headers, signal, cache: "no-store", redirect: "error" });
   } catch (error) {
-    throw new Gone(error.message);
+    throw new (isRelayed ? RelayGone : Gone)(error.message);
   }
 }
 

@@ -187,6 +187,7 @@ function summary(step, answer) {
   const shown = answer.items.length;
   if (step.view === "rows") {
     const noun = step.state ? "item" : step.kind === "topic" ? "message" : "row";
+    if (answer.found === false) return `No row has the key “${step.at.find}”.${shown ? " These keys come after it." : ""}`;
     if (!shown) return answer.total ? `Nothing from here on, of ${counted(answer.total, noun)}` : `No ${noun}s`;
     if (shown === answer.total) return counted(shown, noun);
     return `${count(answer.before + 1)} to ${count(answer.before + shown)} of ${counted(answer.total, noun)}`;

@@ -36,9 +36,10 @@ export function forgetMethods() {
 function show() {
   const { methods, missing } = latest.report;
   byId("methods-panel").hidden = !methods.length;
-  // A hot row matters even if its method is not among the slowest.
-  const loser = methods.reduce((worst, one) => (one.lost_commits > worst.lost_commits ? one : worst), methods[0]);
-  const shown = methods.filter((one, place) => showsAll || place < FIRST_ROWS || one === loser);
+  // A hot row and a slow call matter even if their methods take little time in all.
+  const worstBy = (figure) => methods.reduce((worst, one) => (figure(one) > figure(worst) ? one : worst), methods[0]);
+  const notable = [worstBy((one) => one.lost_commits), worstBy((one) => one.total_s / one.calls)];
+  const shown = methods.filter((one, place) => showsAll || place < FIRST_ROWS || notable.includes(one));
   reconcile(table.tBodies[0], shown, { key: (one) => JSON.stringify([one.class, one.method]), build, update });
   more.hidden = !showsAll && shown.length === methods.length;
   say(more, showsAll ? "Show fewer" : `Show all ${count(methods.length)}`);

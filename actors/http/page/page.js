@@ -1,7 +1,7 @@
 // The page: it asks the server for everything once a second, and sums up how the cluster is.
 
 import { showActors } from "./actors.js";
-import { Gone, Refused, get, onUnauthorized, useToken, useTokenOfLink } from "./api.js";
+import { Gone, Refused, RelayGone, get, onUnauthorized, useToken, useTokenOfLink } from "./api.js";
 import { forgetClasses, reloadClasses, startClasses } from "./classes.js";
 import { byId, clock, count, counted, duration, make, milliseconds, reconcile, say, sayOrEmpty, set } from "./dom.js";
 import { add as addEvent, fetchEvents, forgetPayloads } from "./events.js";
@@ -44,7 +44,7 @@ async function look() {
     health = await get("health", {}, [503]);
     status = await part(get("v1/status"));
   } catch (error) {
-    if (error instanceof Gone) showGone();
+    if (error instanceof Gone) showGone(error instanceof RelayGone);
     else showRefusal(error);
     return;
   }
@@ -143,13 +143,17 @@ function spare() {
   return number > 0 ? ` ${counted(number, "more voter")} can fail without harm.` : " If one more voter fails, writes stop.";
 }
 
-function showGone() {
-  showNoOverview("The server does not answer.");
+function showGone(isRelay) {
+  const who = isRelay ? "the command “quorate page”" : server;
+  showNoOverview(isRelay ? "The page has lost its way to the server." : "The server does not answer.");
   sampleNothing();
+  const advice = isRelay
+    ? "It has probably ended, and the server may be well. Run it again, and open its new link."
+    : "The page shows its last answers, and asks again every second.";
+  notice("gone", `No answer from ${who}`, `since ${clock(gone ?? answeredAt)}. ${advice}`);
   if (!gone) {
     gone = answeredAt;
-    addEvent("gone", `no answer from ${server}`, new Date());
-    notice("gone", `No answer from ${server}`, `since ${clock(gone)}. The page shows its last answers, and asks again every second.`);
+    addEvent("gone", `no answer from ${who}`, new Date());
     document.body.dataset.state = "gone";
   }
   sayOrEmpty(byId("since"), `${duration((Date.now() - gone) / 1000)} so far.`);

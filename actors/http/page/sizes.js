@@ -80,7 +80,8 @@ function linesOf(report, tables) {
   const lines = shown.map(lineOf);
   if (report.hidden_bytes) lines.push({ id: "hidden", name: "Hidden by your rights", bytes: report.hidden_bytes });
   const rest = report.other_bytes + sum(tables.slice(shown.length), "bytes");
-  if (rest && lines.length) lines.push({ id: "rest", name: "Everything else", bytes: rest });
+  const holds = `${shown.length < tables.length ? "smaller tables, " : ""}keys without a slash, and leases`;
+  if (rest) lines.push({ id: "rest", name: "Everything else", holds, bytes: rest });
   return [{ id: "all", name: "All data", bytes: report.total_bytes }, ...lines];
 }
 

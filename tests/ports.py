@@ -6,6 +6,7 @@ run holds its ports in blocks, by a lock on a file, which ends with the run howe
 
 from __future__ import annotations
 
+import atexit
 import random
 import socket
 import sys
@@ -72,8 +73,14 @@ class _OwnPorts:
             if all(_is_free(first + offset, used_before=False) for offset in range(count)):
                 return first
 
+    def close(self) -> None:
+        """Let other runs have the ports."""
+        while self._blocks:
+            self._blocks.pop().close()
+
 
 _own = _OwnPorts()
+atexit.register(_own.close)
 
 
 def free_ports(count: int) -> int:

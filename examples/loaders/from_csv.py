@@ -3,6 +3,7 @@
 import csv
 import io
 import json
+import re
 import sys
 from datetime import datetime
 from pathlib import Path
@@ -18,6 +19,7 @@ try:
     text = data.decode(json.detect_encoding(data))  # UTF-8 or UTF-16, with or without a byte order mark
 except UnicodeDecodeError as error:
     sys.exit(f"{error}; save the file as UTF-8")
+text = re.sub(r'\A"?sep=."?(?=[\r\n])', "", text)  # Excel's line that names the delimiter
 head = text.lstrip().partition("\n")[0]
 comma = max(",;\t|", key=head.count)
 lines = csv.reader(io.StringIO(text, newline=""), delimiter=comma, skipinitialspace=f"{comma} " in head, strict=True)

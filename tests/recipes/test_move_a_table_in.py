@@ -84,7 +84,7 @@ def test_a_spreadsheet_moves_in_once_its_bad_cell_is_repaired(server, terminal):
     file.write_bytes(text.replace(";900;19.90", ";900;19,90").encode("utf-8-sig"))
     assert terminal.type(f"{line} 2>&1", code=1) == "line 902: Invalid decimal string - at `$.price`\n"
     assert server.state() == {}
-    file.write_bytes(text.encode("utf-16"))
+    file.write_bytes(f"sep=;\r\n{text}".encode("utf-16"))
     terminal.type(line)
     file.write_bytes(text.replace(";900;", ";other;").encode())
     assert "another product has the id 900" in terminal.type(f"{line} 2>&1", code=1)

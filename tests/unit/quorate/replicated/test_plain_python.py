@@ -15,7 +15,20 @@ from uuid import UUID
 
 import pytest
 
-from quorate import BadRequest, Counter, NoLeader, Queue, Replicated, SyncClient, Table, TooLarge, command, query
+from quorate import (
+    BadRequest,
+    Counter,
+    NoLeader,
+    Queue,
+    Replicated,
+    SyncClient,
+    Table,
+    TooLarge,
+    command,
+    query,
+    run_command,
+    run_query,
+)
 from quorate.replicated.encoding.layout import KeyCodec
 from quorate.replicated.transactions.transaction import PendingWrites, Transaction
 from quorate.testing import Servers
@@ -407,3 +420,30 @@ def test_a_nested_query_cannot_change_a_row_that_it_gets_in_a_deque(shop) -> Non
     """A deque is searched for rows as a list is."""
     with pytest.raises(TypeError, match="is a query and cannot change"):
         shop.change(lambda self: self.ask(lambda _, rows: rows[0].tags.append("x"), deque([self.items[1]])))
+
+
+type Tree = dict[str, Tree] | int
+
+
+@dataclass
+class Forest:
+    tree: Tree
+
+
+@dataclass
+class Folder:
+    children: list[Folder]
+
+
+def test_a_recursive_alias_is_refused_and_its_advice_works():
+    with pytest.raises(TypeError, match=r"Woods\.rows: a `type` alias that refers to itself.*list\[Folder\]"):
+
+        class Woods(Replicated, name="woods"):
+            rows: Table[str, Forest]
+
+    class Disk(Replicated, name="disk"):
+        rows: Table[str, Folder]
+
+    disk = Disk.in_memory()
+    run_command(disk, lambda self: self.rows.update(top=Folder([Folder([])])))
+    assert run_query(disk, lambda self: self.rows["top"]) == Folder([Folder([])])

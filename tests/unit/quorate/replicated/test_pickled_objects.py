@@ -1,0 +1,49 @@
+"""A replicated object and its methods can go to a child process, as a client can."""
+
+import copy
+import pickle
+from concurrent.futures import ProcessPoolExecutor
+
+import pytest
+
+from quorate import Counter, Replicated, SyncClient, command, query
+from quorate.testing import MemoryClient, Servers
+
+
+class Till(Replicated, name="till"):
+    cents: Counter
+
+    @command
+    def pay(self, cents: int) -> None:
+        self.cents.add(cents)
+
+    @query
+    def total(self) -> int:
+        return self.cents.value
+
+    @query
+    def copied(self) -> None:
+        copy.deepcopy(self)
+
+
+@pytest.mark.slow
+def test_a_child_process_calls_the_same_instance():
+    with Servers() as servers, SyncClient(servers.addresses[0], timeout_s=60) as client, ProcessPoolExecutor(1) as pool:
+        till = Till.on(client, "a/b ü")
+        [*pool.map(till.pay, [1, 2])]
+        assert pool.submit(repr, till).result() == repr(till)
+        assert (till.total(), pool.submit(till.total).result(), Till.on(client).total()) == (3, 3, 0)
+
+
+def test_a_deep_copy_keeps_the_client():
+    till = Till.on(MemoryClient(), "one")
+    copy.deepcopy({"pay": till.pay})["pay"](5)
+    assert till.total() == 5
+
+
+def test_what_cannot_leave_its_process_says_why():
+    till = Till.on(MemoryClient())
+    with pytest.raises(TypeError, match="a MemoryClient cannot be passed to another process"):
+        pickle.dumps(till.pay)
+    with pytest.raises(TypeError, match="belongs to a running transaction"):
+        till.copied()

@@ -65,7 +65,7 @@ class Cause(StrEnum):
     UNBUILT = (
         "it scans {rows:,} rows of {table}, because the servers do not maintain the index that it uses. If this "
         "program's key is read-only, also declare the index in a program that can write. Otherwise, check the "
-        "cluster's level and the free space in its store with `quorate status`"
+        "free space in the store with `quorate status`"
     )
     FETCHES = "it fetches its rows in many separate requests. {advice}"
     BUILD = "it waited for the servers to build an index. Later calls will not have to wait"

@@ -205,6 +205,13 @@ def test_reversed_yields_the_keys(meter):
     assert run_query(meter, lambda self: [*reversed(self.years)]) == [2030, 2029]
 
 
+def test_counters_equal_a_mapping_with_their_rows(meter):
+    run_command(meter, lambda self: self.years[2029].add(2))
+    assert run_query(meter, lambda self: [self.years == other for other in ({2029: 2}, {2029: 1}, self.years, 2)]) == [
+        *(True, False, True, False)
+    ]
+
+
 def test_the_add_that_creates_a_row_sets_its_expiry(client, meter):
     """Later changes keep it."""
     assert run_command(meter, allow, "ann")

@@ -5,13 +5,12 @@ count the time in which the event loop's thread could have run but was not allow
 has waited for a processor, also under a container's limit. A process that was suspended shows by its late samples.
 """
 
-import threading
 from collections import deque
 from math import inf
-from pathlib import Path
 from time import monotonic, process_time
 from typing import Final, NamedTuple
 
+from transport.system.threads import waits_of_this_thread
 from transport.telemetry.logs import logger
 
 _log = logger("quorate.watch")
@@ -38,8 +37,8 @@ class Starvation:
 
     def __init__(self, period_s: float) -> None:
         self._period_s = period_s
-        self._schedstat = Path(f"/proc/self/task/{threading.get_native_id()}/schedstat")
-        self._samples = deque([_Sample(monotonic(), process_time(), self._waited_s(0.0), 0.0)], _SAMPLES)
+        self._waited_s = waits_of_this_thread()
+        self._samples = deque([_Sample(monotonic(), process_time(), self._waited_s() or 0.0, 0.0)], _SAMPLES)
         self._warned_at = -inf
 
     def sample(self) -> None:
@@ -71,10 +70,4 @@ class Starvation:
         last, at, ran_s = self._samples[-1], monotonic(), process_time()
         # A sample is also late if a long call in C has kept the GIL, but the process has then been running.
         late_s = at - last.at - self._period_s - (ran_s - last.ran_s)
-        return _Sample(at, ran_s, self._waited_s(last.waited_s), last.suspended_s + max(0.0, late_s))
-
-    def _waited_s(self, otherwise: float) -> float:
-        try:
-            return int(self._schedstat.read_bytes().split()[1]) / 1e9
-        except OSError:  # This is not Linux, or the process has no descriptor left.
-            return otherwise
+        return _Sample(at, ran_s, self._waited_s() or last.waited_s, last.suspended_s + max(0.0, late_s))

@@ -1,7 +1,6 @@
 """Founders with --backup-to restore the latest backup before they serve, on real servers."""
 
 import asyncio
-import fcntl
 import shutil
 import signal
 import threading
@@ -12,7 +11,7 @@ import pytest
 from actors.backups.lease import NAME, OwnershipLease, decode
 from storage.backup.catalog import name_of
 from storage.backup.file_format import BackupWriter, Head
-from storage.backup.folder_target import _LOCK, FolderTarget
+from storage.backup.folder_target import FolderTarget
 from storage.kv.messages.protocol import get, put
 from tests.cluster.harness import generate
 from tests.support.api_adapters import ADAPTERS, Secured
@@ -320,10 +319,8 @@ def test_an_owner_that_was_paused_writes_nothing_over_its_successor(cluster, tar
     wait_ready(old)
     old.put("seat", "ann")
     wait_saved(target, b"ann")
-    with (target / _LOCK).open("ab") as lock:  # a process that is paused with the folder's lock keeps all others out
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        old.pause()
-        wait_until("it stands", lambda: Path(f"/proc/{old.pid}/stat").read_text().rpartition(") ")[2][0] == "T")
+    old.pause()
+    wait_until("it stands", lambda: Path(f"/proc/{old.pid}/stat").read_text().rpartition(") ")[2][0] == "T")
     (new,) = founders(cluster, target, 1, first=1)
     wait_ready(new)
     new.put("other seat", "bob")

@@ -1,17 +1,16 @@
 """An application that fails for want of its data does not keep its cluster from restoring its backup."""
 
-import fcntl
 import shutil
 import signal
 import sys
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 
 import pytest
 from msgspec.structs import replace
 
 from actors.backups.lease import NAME, decode
 from quorate.hosting.manager import process_name
-from storage.backup.folder_target import _LOCK
+from tests.support import hanging_target
 from tests.support.hosting import Host
 from tests.support.waiting import DEADLINE_S, wait_until
 
@@ -29,7 +28,7 @@ READERS = {
 
 def host_of(target, name="host"):
     host = Host(target.parent / name)
-    host.variables |= {"QUORATE_BACKUP_TO": str(target), "QUORATE_PROFILE": "local"}
+    host.variables |= {"QUORATE_BACKUP_TO": str(target), "QUORATE_PROFILE": "local", **hanging_target.VARIABLES}
     return host
 
 
@@ -55,14 +54,6 @@ def change_lease(target, **fields):
     draft.replace(target / NAME)
 
 
-@contextmanager
-def held_back(target):
-    """Founders can read the target, but their puts wait."""
-    with (target / _LOCK).open("a") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        yield
-
-
 def logged(host, text, times=1):
     wait_until(f"the log has {text!r} {times} times", lambda: host.log.count(text) >= times)
 
@@ -72,7 +63,7 @@ def test_three_replicas_come_back_after_a_crash_without_a_restart_by_the_platfor
     hosts = [host_of(target, name) for name in "abc"]
     reader = READERS["start"].format(3) + "; import signal; signal.pause()"
     with ExitStack() as stack:
-        with held_back(target):
+        with hanging_target.hanging(target):
             for host in hosts:
                 peers = " ".join(one.address for one in hosts)
                 host.variables |= {"QUORATE_PEER": peers, "QUORATE_BOOTSTRAP_EXPECT": "3"}
@@ -87,7 +78,7 @@ def test_three_replicas_come_back_after_a_crash_without_a_restart_by_the_platfor
 def test_a_broken_application_has_its_exit_code_once_the_cluster_is_back(target):
     host = host_of(target)
     with ExitStack() as stack:
-        with held_back(target):
+        with hanging_target.hanging(target):
             run = stack.enter_context(host.running(*BROKEN))
             logged(host, AGAIN)
         assert run.wait(DEADLINE_S) == 3
@@ -102,7 +93,7 @@ def test_an_application_that_ends_just_after_the_restore_gets_one_more_start(tar
     )
     host = host_of(target)
     with ExitStack() as stack:
-        with held_back(target):
+        with hanging_target.hanging(target):
             run = stack.enter_context(host.running(*RUN, sys.executable, "-c", late))
             logged(host, "attempt\n")
         assert run.wait(DEADLINE_S) == 3
@@ -112,7 +103,7 @@ def test_an_application_that_ends_just_after_the_restore_gets_one_more_start(tar
 def test_sigterm_ends_the_wait_and_no_process_of_a_failed_start_is_left(target):
     host = host_of(target)
     script = "trap '' TERM; sleep 600 & echo $! >>children; exit 3"
-    with held_back(target), host.running(*RUN, "sh", "-c", f"test -e children && exit 3; {script}") as run:
+    with hanging_target.hanging(target), host.running(*RUN, "sh", "-c", f"test -e children && exit 3; {script}") as run:
         logged(host, AGAIN, 2)
         assert process_name((host.folder / "children").read_text()) is None
         run.terminate()
@@ -127,7 +118,7 @@ def test_the_application_runs_once_if_no_restore_is_to_come(target, case):
     else:
         change_lease(target, cluster_name="production")
     host = host_of(target)
-    with held_back(target), host.running(*BROKEN) as run:
+    with hanging_target.hanging(target), host.running(*BROKEN) as run:
         assert run.wait(DEADLINE_S) == 3
     assert host.log.count("attempt\n") == 1
     assert AGAIN not in host.log
@@ -158,7 +149,7 @@ def test_a_living_owner_ends_the_wait(target):
 def test_a_failed_program_without_run_ends_after_the_restore(target, form):
     host = host_of(target)
     with ExitStack() as stack:
-        with held_back(target):
+        with hanging_target.hanging(target):
             program = stack.enter_context(host.running("-c", READERS[form].format(2)))
             logged(host, "will exit when the restore has finished")
         assert program.wait(DEADLINE_S) == 1
@@ -194,7 +185,7 @@ def gunicorn(host, program, *options):
 def test_gunicorn_without_run_replaces_workers_that_have_failed_during_the_restore(target, program, kind):
     host = host_of(target)
     with ExitStack() as stack:
-        with held_back(target):
+        with hanging_target.hanging(target):
             master = stack.enter_context(gunicorn(host, program, "--workers", "2", "--worker-class", kind))
             logged(host, "will exit when the restore has finished")
         logged(host, "b'ann'", 2)

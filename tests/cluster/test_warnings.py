@@ -218,7 +218,7 @@ def test_a_lone_host_with_a_setting_of_production_warns_of_an_empty_store(tmp_pa
 @pytest.mark.parametrize("starter", [(), ("-m", "quorate", "run", "--", sys.executable)], ids=["hosted", "run"])
 def test_a_program_in_a_new_folder_gets_a_store_only_after_mkdir(tmp_path, starter):
     host = Host(tmp_path / "host")
-    host.data_dir.rmdir()
+    host.makes_data_dir = False
     with host.running(*starter, "-c", programs("README.md")[0]) as process:
         assert process.wait(DEADLINE_S) != 0
     assert re.search(r"QUORATE_DATA_DIR.*QUORATE_CLIENT_ONLY.*`mkdir -p quorate-data`", host.log)

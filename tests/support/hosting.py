@@ -28,7 +28,7 @@ class Host:
         self.port = free_ports(2)
         self.address = f"127.0.0.1:{self.port + 1}"
         self.data_dir = folder / "quorate-data"
-        self.data_dir.mkdir()
+        self.makes_data_dir = True
         self.variables = {"QUORATE_BIND": self.address, "QUORATE_HTTP": "off"}
 
     @property
@@ -51,6 +51,8 @@ class Host:
     @contextmanager
     def running(self, *arguments: str, under: Sequence[str] = ()) -> Iterator[subprocess.Popen[bytes]]:
         """Python with these arguments, in a process group that is killed at the end.  under: a command that runs it."""
+        if self.makes_data_dir and not self.data_dir.exists():  # Without a terminal, the program would refuse to.
+            self.data_dir.mkdir()
         with (self.folder / "log").open("ab") as log:
             process = subprocess.Popen(
                 [*under, sys.executable, *arguments],

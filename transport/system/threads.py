@@ -8,6 +8,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import cache
 from importlib import import_module
+from pathlib import Path
 from typing import Any, Final
 
 from transport.system import IS_LINUX, IS_WINDOWS
@@ -16,6 +17,19 @@ _THREAD_POLL_S: Final = 0.0002
 _THREAD_END_S: Final = 0.02
 """The time that a thread gets to end where the system does not tell."""
 _CTRL_C_S: Final = 0.1
+
+
+def waits_of_this_thread() -> Callable[[], float | None]:
+    """Return a function that says for how many seconds this thread has waited for a processor, if the system tells."""
+    path = Path(f"/proc/self/task/{threading.get_native_id()}/schedstat")
+
+    def waited_s() -> float | None:
+        try:
+            return int(path.read_bytes().split()[1]) / 1e9
+        except OSError:  # This is not Linux, or the process has no descriptor left.
+            return None
+
+    return waited_s
 
 
 def watch_this_thread(sleep: Callable[[float], object]) -> Callable[[], None]:

@@ -5,6 +5,7 @@ That reaches every kind of server: those of earlier releases, of `hosted()`, of 
 commands. Only the profile "local" changes. A killed server is noticed as quickly as ever, by its refused connections.
 """
 
+import os
 import sys
 from importlib.machinery import PathFinder
 
@@ -44,7 +45,15 @@ def _keep_first_elections_quick(election):
     election.Election.reset = reset
 
 
+def _let_puts_hang_if_asked(folder_target):
+    if os.environ.get("HANGING_TARGET"):
+        from tests.support.hanging_target import let_puts_hang
+
+        let_puts_hang(folder_target)
+
+
 _CHANGES = {
+    "storage.backup.folder_target": _let_puts_hang_if_asked,
     "actors.config": _slow_down_elections,
     "actors.gossip.config": _slow_down_probes,
     "actors.raft.core.election": _keep_first_elections_quick,

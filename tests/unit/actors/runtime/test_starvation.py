@@ -15,7 +15,7 @@ class Machine:
         self.now = self.ran_s = self.waited_s = 0.0
         monkeypatch.setattr(starvation, "monotonic", lambda: self.now)
         monkeypatch.setattr(starvation, "process_time", lambda: self.ran_s)
-        monkeypatch.setattr(starvation.Starvation, "_waited_s", lambda *_: self.waited_s)
+        monkeypatch.setattr(starvation, "waits_of_this_thread", lambda: lambda: self.waited_s)
         self.watch = HandlerWatch(lambda: self.now, slow_s=0.1, period_s=PERIOD_S)
 
     def handle(self, seconds, *, runs, waits):

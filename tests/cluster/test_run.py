@@ -120,6 +120,7 @@ def _children(process: int) -> list[int]:
 
 
 def _typed(host: Host, *arguments: str, cwd: Path | None = None) -> subprocess.CompletedProcess[str]:
+    host.prepare()
     line, variables = [sys.executable, *arguments], environment(host.variables)
     return subprocess.run(line, cwd=cwd or host.folder, env=variables, capture_output=True, text=True, check=False)
 
@@ -152,6 +153,7 @@ def test_the_application_gets_each_signal_once_and_has_the_server_until_its_end(
 @pytest.mark.slow_after(1)
 def test_a_wrong_command_line_starts_no_server(host: Host, arguments: list[str], code: int, words: str) -> None:
     """It would join its cluster only to leave it."""
+    host.makes_data_dir = False
     done = _typed(host, *RUN, *arguments)
     assert (done.returncode, done.stderr.count("\n")) == (code, 1)
     assert words in done.stderr

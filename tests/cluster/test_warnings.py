@@ -18,7 +18,9 @@ from tests.support.waiting import DEADLINE_S, wait_until
 pytestmark = pytest.mark.cluster
 
 CONTAINER = ("unshare", "--user", "--map-root-user", "--pid", "--kill-child", "--mount-proc")
-BUSY_MACHINE = re.compile(r"took \d+ ms|has been handling|has been blocked|disk is slow|target has not answered yet")
+BUSY_MACHINE = re.compile(
+    r"took \d+ ms|has been handling|has been blocked|disk is slow|too little processor time|target has not answered yet"
+)
 ASK = "from transport.system.processes import shell_that_drops_sigterm as ask; print(ask())"
 WAITING_INIT = """
 import signal, subprocess, sys

@@ -48,11 +48,15 @@ class Host:
             return bool(process_name(pid) and os.listdir(f"/proc/{pid}/fd"))
         return False
 
+    def prepare(self) -> None:
+        """Make the data directory, because a program without a terminal would refuse to."""
+        if self.makes_data_dir and not self.data_dir.exists():
+            self.data_dir.mkdir()
+
     @contextmanager
     def running(self, *arguments: str, under: Sequence[str] = ()) -> Iterator[subprocess.Popen[bytes]]:
         """Python with these arguments, in a process group that is killed at the end.  under: a command that runs it."""
-        if self.makes_data_dir and not self.data_dir.exists():  # Without a terminal, the program would refuse to.
-            self.data_dir.mkdir()
+        self.prepare()
         with (self.folder / "log").open("ab") as log:
             process = subprocess.Popen(
                 [*under, sys.executable, *arguments],

@@ -59,6 +59,7 @@ async def run_example(example: str, names: dict[str, object]) -> None:
 async def test_every_example_runs(cluster: Cluster, tmp_path, monkeypatch) -> None:
     """With the public names, a connected `client`, and a writer for the watches.  Results in comments hold."""
     monkeypatch.chdir(tmp_path)
+    (tmp_path / "quorate-data").mkdir()
     monkeypatch.setenv("QUORATE_BIND", f"127.0.0.1:{free_ports(2)}")  # for hosted()
     cluster.key = tmp_path / "cluster.key"
     assert run("keys", "generate", str(cluster.key)).code == 0

@@ -26,6 +26,20 @@ class Till(Replicated, name="till"):
         copy.deepcopy(self)
 
 
+def logged(function):
+    def wrapper(self, cents):
+        return function(self, cents)
+
+    return wrapper
+
+
+class TippingTill(Till, name="tipping-till"):
+    @command
+    @logged
+    def pay(self, cents: int) -> None:
+        copy.copy(self).cents.add(cents + 1)
+
+
 @pytest.mark.slow
 def test_a_child_process_calls_the_same_instance():
     with Servers() as servers, SyncClient(servers.addresses[0], timeout_s=60) as client, ProcessPoolExecutor(1) as pool:
@@ -39,6 +53,21 @@ def test_a_deep_copy_keeps_the_client():
     till = Till.on(MemoryClient(), "one")
     copy.deepcopy({"pay": till.pay})["pay"](5)
     assert till.total() == 5
+
+
+@pytest.mark.parametrize("copied", [copy.copy, copy.deepcopy])
+def test_a_copy_of_a_method_is_that_method_whatever_its_name(copied):
+    till = TippingTill.in_memory()
+    copied(till.pay)(10)
+    copied(super(TippingTill, till).pay)(100)
+    assert till.total() == 111
+
+
+@pytest.mark.parametrize("copied", [copy.copy, copy.deepcopy])
+def test_a_copy_keeps_the_stand_in_for_a_method(copied, monkeypatch):
+    till = Till.in_memory()
+    monkeypatch.setattr(till, "total", lambda: 7)
+    assert copied(till).total() == 7
 
 
 def test_what_cannot_leave_its_process_says_why():

@@ -5,7 +5,8 @@ too long (`look`), and that of any other code which blocks the loop, such as the
 handler that ends between two looks is logged without a stack (`finished`). `LoopLag` measures by how much timers are
 late, which gossip needs in order not to blame other servers for this server's delays.
 
-No code is blamed for a stall during which the process has had too little processor time (starvation.py).
+No code is blamed for a stall during which the process has had too little processor time (starvation.py), unless
+that stall lasts for HANGS_S.
 """
 
 from __future__ import annotations
@@ -73,6 +74,8 @@ class HandlerWatch:
         """How many looks in a row have found the loop late."""
         self._block: tuple[float, float, str] = (-inf, 0.0, "")
         """The latest block: when it was last seen, how long it had lasted, and the name of the blocking function."""
+        self._owes_stack = False
+        """Whether the latest block was put down to a lack of processor time. If it lasts, its stack is logged too."""
         self._watched_thread = threading.get_ident()
         """The event loop's thread, in which this object has to be created."""
         self.starvation = Starvation(period_s)
@@ -117,13 +120,15 @@ class HandlerWatch:
         if blocked_s < BLOCKED_S:
             return
         _, _, where = self._block
-        if blocked_s - self._period_s < BLOCKED_S:  # This is the first look that finds the loop blocked.
+        is_first_look = blocked_s - self._period_s < BLOCKED_S
+        if is_first_look or (self._owes_stack and blocked_s >= HANGS_S):
             stack = stack_of(self._watched_thread)
-            where = stack[-1].name
+            where, self._owes_stack = stack[-1].name, False
             if why := self.explain():
                 log.error("%s. It is currently at\n%s", why, "".join(stack.format()))
-            # During a handler, `look` logs the stack, with the handler's name.
-            elif self.current is None and not self.starvation.explains(blocked_s):
+            elif is_first_look and self.current is None and self.starvation.explains(blocked_s):
+                self._owes_stack = True
+            elif self.current is None:  # Otherwise `look` logs the stack, with the handler's name.
                 log.warning(
                     "the event loop has been blocked for %.0f s, and this server cannot respond until the loop "
                     "continues. Move blocking calls to a thread. The loop is currently at\n%s",

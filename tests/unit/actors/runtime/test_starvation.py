@@ -59,6 +59,19 @@ def test_a_handler_that_hangs_on_a_throttled_server_gets_its_stack_logged(machin
     assert "has been handling turn for 10000 ms" in caplog.text
 
 
+@pytest.mark.parametrize(("seconds", "stacks"), [(HANGS_S - 1, 0), (3 * HANGS_S, 1)])
+def test_a_program_that_hangs_the_loop_of_a_throttled_server_gets_its_stack_logged(machine, caplog, seconds, stacks):
+    machine.watch.overdue_s = lambda: machine.now
+    while machine.now < seconds:
+        machine.now += PERIOD_S
+        machine.ran_s += 0.25 * PERIOD_S
+        machine.waited_s += 0.75 * PERIOD_S
+        machine.watch.starvation.sample()
+        machine.watch.look_at_loop()
+
+    assert caplog.text.count("The loop is currently at") == stacks
+
+
 def test_a_suspended_process_blames_no_handler(machine, caplog):
     machine.now += 5
     machine.watch.finished(("raft", "turn", 0.0))

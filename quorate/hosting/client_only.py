@@ -111,5 +111,5 @@ def refuse_new_relative_folder(config: NodeConfig) -> None:
             f"there is no data directory {config.data_dir.absolute()}. Quorate creates one at a relative path only in "
             "a terminal, because a program that starts in another folder would otherwise get an empty store unnoticed. "
             f"If your data is elsewhere, set QUORATE_DATA_DIR to its absolute path. To use a running server, set "
-            f"{CLIENT_ONLY}=true. For a new, empty store, run `mkdir -p {shlex.quote(str(config.data_dir))}`"
+            f"{CLIENT_ONLY}=true. For a new, empty store, run `mkdir -pm 700 {shlex.quote(str(config.data_dir))}`"
         )

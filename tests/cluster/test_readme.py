@@ -54,7 +54,7 @@ def test_the_replicated_class(tmp_path: Path) -> None:
     """The first program prints what its comment says, and its next run finds the seat booked."""
     program = f"import os; os.environ['QUORATE_BIND'] = '127.0.0.1:{free_ports(2)}'\n" + programs("README.md")[0]
     (tmp_path / "quorate-data").mkdir()
-    assert "$ mkdir quorate-data\n" in (ROOT / "README.md").read_text()
+    assert "$ mkdir -m 700 quorate-data\n" in (ROOT / "README.md").read_text()
 
     assert said(program, tmp_path) == "True False\n"
     assert said(program.replace('"ann"', '"eve"'), tmp_path) == "False False\n"

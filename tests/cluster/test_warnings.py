@@ -223,7 +223,7 @@ def test_a_program_in_a_new_folder_gets_a_store_only_after_mkdir(tmp_path, start
     host.makes_data_dir = False
     with host.running(*starter, "-c", programs("README.md")[0]) as process:
         assert process.wait(DEADLINE_S) != 0
-    assert re.search(r"QUORATE_DATA_DIR.*QUORATE_CLIENT_ONLY.*`mkdir -p quorate-data`", host.log)
+    assert re.search(r"QUORATE_DATA_DIR.*QUORATE_CLIENT_ONLY.*`mkdir -pm 700 quorate-data`", host.log)
     assert not host.data_dir.exists()
 
     host.data_dir.mkdir()
@@ -236,7 +236,7 @@ def test_a_new_data_directory_is_allowed_with(tmp_path, monkeypatch, cause):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(os, "isatty", lambda descriptor: False)
     config = NodeConfig("data")
-    with pytest.raises(ConfigError, match="mkdir -p data"):
+    with pytest.raises(ConfigError, match="mkdir -pm 700 data"):
         refuse_new_relative_folder(config)
 
     monkeypatch.setattr(os, "isatty", lambda descriptor: descriptor == 2 and cause == "a terminal")

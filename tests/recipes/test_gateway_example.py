@@ -19,6 +19,7 @@ pytestmark = pytest.mark.recipes
 def test_two_workers_charge_a_budget_and_a_limit_exactly(tmp_path):
     host = Host(tmp_path / "host")
     host.variables["PYTHONPATH"] = str(ROOT)
+    host.prepare()
 
     def new_key(*options):
         line = [sys.executable, "-m", "examples.gateway.admin", *options]

@@ -28,7 +28,8 @@ def test_the_class_is_tested_in_memory(tmp_path):
 def test_one_host_books_sends_mail_and_restarts_with_version_2(tmp_path):
     """The booking is still there, and has the new field's default."""
     reader = Reader(tmp_path / "laptop")
-    (serve, _), *calls = reader.lines("Serve it")
+    (mkdir, _), (serve, _), *calls = reader.lines("Serve it")
+    reader.said(mkdir)
     serve = f"env QUORATE_BIND={reader.bind} {serve}"
     with reader.running(serve):
         reader.wait_said(f"curl {reader.http}/count", "0")
@@ -97,9 +98,9 @@ def test_the_application_is_tested_replicated_and_deployed(tmp_path):
 def test_the_example_shows_a_booking_on_open_pages(tmp_path):
     """It also mails it, and refuses a rival, an unknown seat and an address that would add a header."""
     reader = Reader(tmp_path / "laptop")
-    (unset, _), (serve, _) = reader.lines("The whole example")
+    (unset, _), (mkdir, _), (serve, _) = reader.lines("The whole example")
     exports = [line for line, _ in reader.lines("Run three replicas") if line.startswith("export ")]
-    terminal = "; ".join([*exports, unset, f"QUORATE_BIND={reader.bind} exec {serve} --app-dir {ROOT}"])
+    terminal = "; ".join([*exports, unset, mkdir, f"QUORATE_BIND={reader.bind} exec {serve} --app-dir {ROOT}"])
 
     def book(seat, email):
         return request(reader.http, "PUT", f"/shows/1/seats/{seat}", {"email": email})[0]

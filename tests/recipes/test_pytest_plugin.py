@@ -146,6 +146,7 @@ def test_conftest_may_import_the_application_below_the_line(tmp_path, visits):
 
 
 def test_no_test_runs_if_the_line_comes_too_late(tmp_path, visits):
+    (tmp_path / "quorate-data").mkdir()
     said = run(tmp_path, visits | {"conftest.py": "import plain\n" + LINE}, "-m", "pytest")
 
     assert "above the import of your application" in said
@@ -153,6 +154,7 @@ def test_no_test_runs_if_the_line_comes_too_late(tmp_path, visits):
 
 
 def test_tests_without_the_line_keep_their_real_server(tmp_path, visits):
+    (tmp_path / "quorate-data").mkdir()
     test = "import quorate.testing, plain\ndef test_visit():\n    assert plain.site.visit() == 1\n"
 
     assert "1 passed" in run(tmp_path, visits | {"test_routes.py": test}, "-m", "pytest")
@@ -160,6 +162,7 @@ def test_tests_without_the_line_keep_their_real_server(tmp_path, visits):
 
 
 def test_a_program_that_imports_conftest_keeps_its_real_server(tmp_path, visits):
+    (tmp_path / "quorate-data").mkdir()
     run(tmp_path, visits | {"conftest.py": LINE}, "-c", "import conftest, plain; plain.site.visit()")
 
     assert (tmp_path / "quorate-data/raft.db").exists()

@@ -148,6 +148,7 @@ def test_a_token_and_the_insecure_options_work_for_everyone(folder, neighbour):
 def test_the_program_of_the_readme(folder, neighbour):
     owner, port = OwnersShell(folder / "owner"), free_ports(2)
     program = programs("README.md")[0] + "    import signal; signal.pause()\n"
+    owner.said("mkdir -m 700 quorate-data")
     with owner.running(f"env QUORATE_BIND=127.0.0.1:{port} python -c {shlex.quote(program)}"):
         wait_until("its output", lambda: "True False" in owner.log)
         neighbour.finds_closed(port, "401", "only its own user")
@@ -158,7 +159,8 @@ def test_one_host_of_the_tutorial(folder, neighbour):
     """The application's own user gets no data from the HTTP port either, but from `quorate page`."""
     owner = OwnersReader(folder / "owner")
     port = int(owner.bind.rpartition(":")[2])
-    (serve, _), *calls = owner.lines("Serve it")
+    (mkdir, _), (serve, _), *calls = owner.lines("Serve it")
+    owner.said(mkdir)
     with owner.running(f"env QUORATE_BIND={owner.bind} {serve}"):
         owner.wait_said(f"curl {owner.http}/count", "0")
         for line, shown in calls:

@@ -18,7 +18,7 @@ class Replica:
     def __init__(self, folder, app, port, address, peers):
         self.port = port
         variables = {"QUORATE_PEER": " ".join(peers), "QUORATE_BOOTSTRAP_EXPECT": str(len(peers))} if peers[1:] else {}
-        run = [sys.executable, ROOT / "cli.py", "run", "--bind", address, "--data-dir", f"data-{port}"]
+        run = [sys.executable, ROOT / "cli.py", "run", "--bind", address, "--data-dir", folder / f"data-{port}"]
         uvicorn = [sys.executable, "-m", "uvicorn", app, "--port", str(port), "--timeout-graceful-shutdown", "3"]
         self.process = subprocess.Popen(
             [*run, "--grace=30s", "--", *uvicorn], cwd=folder, env=environment(variables | {"PYTHONPATH": str(ROOT)})

@@ -8,6 +8,8 @@ from collections import Counter, defaultdict
 import pytest
 
 from quorate import NoLeader, Replicated, Table, command, query, run_query
+from quorate.replicated.calls import call as call_module
+from quorate.replicated.calls.call import MethodCall, WaitClock
 from quorate.replicated.calls.obstacles import Obstacles
 from storage.kv.messages import protocol as kv
 from storage.kv.messages.commit_protocol import FindClosed
@@ -311,3 +313,24 @@ async def test_a_call_that_moves_late_does_not_shorten_the_requests_of_its_new_b
     reopen()
     await asyncio.gather(first, young, late)
     assert [timeout_s > 4 for timeout_s in timeouts_s] == [True, True]
+
+
+def test_a_moved_call_does_not_wait_while_its_old_batch_blocks_the_loop(monkeypatch):
+    now = [100.0]
+    monkeypatch.setattr(call_module, "monotonic", lambda: now[0])
+    old, new = WaitClock(), WaitClock()
+
+    def run_methods(clock, seconds):
+        clock.stopped_at = now[0]
+        now[0] += seconds
+        clock.resume()
+
+    run_methods(old, 7)
+    call = MethodCall(lambda _: None, None, 5, old)
+    now[0] += 1
+    call.move_to("replicated/account/hot/")
+    call = call.again(new)
+    run_methods(old, 8)
+    run_methods(new, 8)
+    now[0] += 1
+    assert call.time_left == call.time_to_try == call.again(old).time_left == call.again().time_left == 3

@@ -72,6 +72,7 @@ def test_a_time_is_understood_as_people_write_it(text):
         ("2023-10-29 02:30 Europe/Nowhere", "does not know"),
         ("2023-11-14 14:05 -10 UTC", "disagree"),
         *((text, "a period") for text in ("14 Nov 2023 10:13-10:20", "9:00-11", "2023-11-14 10:13:00-10:20:00")),
+        ("14 Nov 2023 9:00am-11", "a period"),
         ("Tue Nov 13 22:13:20 UTC 2023", "is a Monday"),
         ("Di 14. Nov 22:13:20 UTC 2023", "date -Iseconds"),
         *((f"2023-11-14 {clock} UTC", "not a time") for clock in ("14.05", "14,05", "14-05", "14:05.30", "+01:00")),

@@ -6,7 +6,7 @@ from concurrent.futures import ProcessPoolExecutor
 
 import pytest
 
-from quorate import Counter, Replicated, SyncClient, command, query
+from quorate import Client, Counter, Replicated, SyncClient, command, query
 from quorate.testing import MemoryClient, Servers
 
 
@@ -76,3 +76,11 @@ def test_what_cannot_leave_its_process_says_why():
         pickle.dumps(till.pay)
     with pytest.raises(TypeError, match="belongs to a running transaction"):
         till.copied()
+
+
+@pytest.mark.slow
+async def test_an_object_of_an_asyncio_client_says_why_it_cannot_be_pickled():
+    with Servers() as servers:
+        async with Client(servers.addresses[0], timeout_s=60) as client:
+            with pytest.raises(TypeError, match="its Client belongs to an event loop"):
+                pickle.dumps(Till.on(client).pay)

@@ -13,13 +13,15 @@ from __future__ import annotations
 
 import asyncio
 import time
+from contextvars import copy_context
 from typing import Final, TypeAlias
 
 from quorate.bookmarks import doubt_bookmarks
 from quorate.client import Client
 from quorate.errors import LeaseLost
+from quorate.memory import AsyncMemoryClient, MemoryClient, memory_of
 from quorate.replicated.calls.call import Invocation
-from quorate.replicated.calls.fence import needs_cluster_id
+from quorate.replicated.calls.fence import FENCE, ClaimFence, needs_cluster_id
 from quorate.replicated.calls.guards import CLAIM_LOST, LOCK_LOST, Guard
 from quorate.replicated.classes import Replicated, backend_of
 from quorate.replicated.instances import refuse_in_method
@@ -46,7 +48,8 @@ class _DeleteInstance:
     the servers finish it even if your process exits. You can keep using the object afterwards, and it starts out empty.
     Only the counters of `Table.add` and the last ids of topics are kept, so that no key or id is handed out twice.
 
-    Inside a lock, a singleton or a job that has been lost, it raises LeaseLost and deletes nothing.
+    Inside a lock, a singleton or a job that has been lost, it raises LeaseLost and deletes nothing. A job that has
+    deleted its own instance can still delete others, but it can no longer call methods.
     """
 
     def __call__(self, instance: Replicated) -> None:
@@ -120,11 +123,27 @@ class _Deletion:
         """Whether the cluster may know `FencedDelete`."""
         self._has_asked = False
         """For a cluster that does not, whether it has confirmed the guards since the last delete."""
+        self._own_job: ClaimFence | None = None
+        """The job that has made this call, if its claim is among the instance's keys."""
 
     def find_guards(self) -> None:
         """Note the caller's locks and claim, or raise LeaseLost if it already knows that one of them is lost."""
-        guard = self.backend.guard_of(Invocation(lambda _: None, "delete_instance", is_query=False, is_built_in=True))
+        fence, context = FENCE.get(), copy_context()
+        if isinstance(fence, ClaimFence):
+            if fence.has_deleted_claim:
+                fence.check()  # The job's time limit still applies, and so do its locks.
+                context.run(FENCE.set, None)
+            elif fence.guard.key.startswith(self.backend.prefix) and self._checks_claim_of(fence):
+                self._own_job = fence
+        call = Invocation(lambda _: None, "delete_instance", is_query=False, is_built_in=True)
+        guard = context.run(self.backend.guard_of, call)
         self._guards = [*guard.with_outer()] if guard else []
+
+    def _checks_claim_of(self, job: ClaimFence) -> bool:
+        """Whether the delete depends on the claim. A store in memory ignores the claims of other stores."""
+        if not isinstance(self.client, MemoryClient | AsyncMemoryClient):
+            return True
+        return isinstance(job.client, AsyncMemoryClient) and memory_of(job.client) is memory_of(self.client)
 
     def command(self) -> bytes:
         # A job may delete its own instance, and with it its claim. And a lock that was released guards nothing.
@@ -156,6 +175,8 @@ class _Deletion:
             self.pause_s = step.pause_s(self._start, time.monotonic() - self._called_at)
             return
         is_sweeping_data = not self._has_begun and step.next == self._end
+        if self._own_job and step.next in (b"", self._end):  # All data is gone, or the servers will see to that.
+            self._own_job.has_deleted_claim = True
         if is_sweeping_data:
             empty_range = self._end, self._end
             self._later.append(empty_range)
@@ -170,9 +191,12 @@ class _Deletion:
         self.pause_s = 0.0
 
     def __enter__(self) -> None:
-        pass
+        if self._own_job:
+            self._own_job.is_deleting_claim = True
 
     def __exit__(self, _: object, error: BaseException | None, __: object) -> bool:
+        if self._own_job:
+            self._own_job.is_deleting_claim = False
         doubt_bookmarks()
         # Either the store has refused the command, or a server of 0.12.0 could not check a key file's rights in it.
         if isinstance(error, Refused) and _UNKNOWN in str(error):

@@ -59,6 +59,31 @@ def outcome_in_job(tenant, work):
         return outcome.result(60)
 
 
+def check_job_that_deletes_its_own_instance(client):
+    own, second, spared = (filled(client, name) for name in ("first", "second", "spared"))
+
+    def delete_both():
+        delete_instance(own)
+        delete_instance(second)
+        with pytest.raises(LeaseLost):
+            filled(client, "first")
+        with client.lock("spared", ttl_s=600) as lock:
+            client.kv.delete(lock.key)
+            delete_instance(spared)
+
+    assert isinstance(outcome_in_job(own, delete_both), LeaseLost)
+    assert (size(own), size(second), size(spared)) == (0, 0, 1)
+
+    def lose_claim_and_delete_both():
+        client.kv.delete(current_guard().key)
+        with pytest.raises(LeaseLost):
+            delete_instance(own)
+        delete_instance(spared)
+
+    assert isinstance(outcome_in_job(filled(client, "first"), lose_claim_and_delete_both), LeaseLost)
+    assert size(own) == size(spared) == 1
+
+
 async def delete_under_lost_lock(address, key, other):
     async with Client(address, key=key, timeout_s=60) as client, client.lock("tenants", ttl_s=600) as lock:
         await asyncio.to_thread(other.kv.delete, lock.key)
@@ -90,9 +115,46 @@ def test_only_a_caller_that_still_has_its_claim_or_lock_deletes_an_instance(clus
         assert outcome_in_job(filled(client, "held"), lambda: delete_instance(acme)) is None
         own = filled(client, "own")
         assert outcome_in_job(own, lambda: delete_instance(own)) is None
+        check_job_that_deletes_its_own_instance(other)
         with other.lock("tenants"):
             delete_instance(locked := filled(other, "locked"))
         assert size(acme) == size(own) == size(locked) == 0
+
+
+def test_a_job_in_memory_deletes_its_own_instance_and_then_another():
+    with MemoryClient() as client, MemoryClient() as elsewhere:
+        check_job_that_deletes_its_own_instance(client)
+
+        def delete_namesake_and_lose_claim():
+            delete_instance(Tenant.on(elsewhere, "third"))
+            client.kv.delete(current_guard().key)
+            delete_instance(Tenant.on(client, "spared"))
+
+        assert isinstance(outcome_in_job(filled(client, "third"), delete_namesake_and_lose_claim), LeaseLost)
+
+
+@pytest.mark.parametrize("rows", [1, 20_000])
+def test_a_renewal_does_not_cancel_a_job_that_has_deleted_its_own_instance(cluster, rows):
+    async def main(address):
+        async with Client(address, timeout_s=60) as client:
+            own, second, done = Tenant.on(client, "own"), Tenant.on(client, "second"), asyncio.Event()
+
+            async def handle(_):
+                await delete_instance.aio(own)
+                await asyncio.sleep(1.5)
+                await delete_instance.aio(second)
+                done.set()
+
+            async with consume(own.jobs, handle, ttl_s=1):
+                await asyncio.wait_for(done.wait(), 30)
+
+    with SyncClient(address := cluster.form(1).leader().address, timeout_s=60) as client:
+        own, second = filled(client, "own"), filled(client, "second")
+        for first in range(1, rows, 1_000):
+            run_command(own, lambda self, first: self.rows.update(dict.fromkeys(range(first, first + 1_000), 1)), first)
+        run_command(own, lambda self: self.jobs.append(1))
+        asyncio.run(main(address))
+        assert size(own) == size(second) == 0
 
 
 def test_a_signals_handler_may_write_while_it_interrupts_a_block(cluster):

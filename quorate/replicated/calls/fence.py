@@ -158,6 +158,13 @@ class ClaimFence(Fence):
     It has no `name` and no `lock`, so it does not call the base's `__init__`.
     """
 
+    has_deleted_claim = False
+    """Whether the handler has deleted its queue's instance while it held the claim. The item has gone with it, so no
+    other attempt can follow, and the handler may go on to delete other instances."""
+    is_deleting_claim = False
+    """Whether that delete is on its way, so that a renewal may find the claim gone before the handler has the answer.
+    """
+
     def __init__(self, client: object, key: str) -> None:
         self.client = client
         self.guard = Guard(key, None)

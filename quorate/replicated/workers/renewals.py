@@ -74,11 +74,11 @@ class _Renewal:
         """Cancel the jobs whose claims are lost. The TTL of the others begins again."""
         lost = set(answer.lost)
         for job in self.jobs:
-            if job.claim in lost:
+            if job.claim not in lost or job.has_deleted_claim:
+                job.renewed_at = max(job.renewed_at, self.sent_at)
+            elif not job.is_deleting_claim:  # If that delete fails, the next renewal finds the loss again.
                 job.lost_at = min(job.lost_at, monotonic())
                 job.cancel()
-            else:
-                job.renewed_at = max(job.renewed_at, self.sent_at)
 
 
 class Renewer:

@@ -21,6 +21,7 @@ from contextlib import suppress
 from datetime import datetime, time, timedelta
 from decimal import Decimal
 from functools import lru_cache
+from hashlib import sha256
 from typing import Any, Final, TypeAlias
 from urllib.parse import unquote
 from uuid import UUID
@@ -198,6 +199,14 @@ class RowPredicates(ShapePredicates):
                         found.add(f"{name}.{key}")
         return [path.replace("+", "") for path in found if not any(other.startswith(f"{path}.") for other in found)]
 
+    def reading(self, raw: bytes) -> tuple[str, str] | None:
+        """Short digests of the value at the path as it is stored and as it is read, or None if either is missing."""
+        read = _rewritten(self._codec, raw)
+        if read is None or not self.has_field(None, raw):
+            return None
+        stable = _stable_part(tree_of(read), tree_of(self._codec.rewritten(raw)))
+        return _digest(self._values(tree_of(raw))), _digest(self._values(stable))
+
     def is_missed(self, _key: str | None, raw: bytes) -> bool:
         """Whether an index has the row under another value than the class reads."""
         # This is None if no index of the table can miss a row. Nor does an index miss a row that is read as it is
@@ -340,6 +349,12 @@ def _stable_part(read: Any, again: Any) -> Any:
     if isinstance(read, list) and isinstance(again, list):
         return [*map(_stable_part, read, again)]
     return read if read == again else _ABSENT
+
+
+def _digest(tree: Any) -> str:
+    """A digest of a tree's values in any order, because the order of a set differs between processes."""
+    values = sorted(to_json(leaf) for leaf in _leaves(tree, has_keys=False) if leaf is not _ABSENT)
+    return sha256(b",".join(values)).hexdigest()[:6]
 
 
 def _leaves(tree: Any, *, has_keys: bool) -> Iterator[Any]:

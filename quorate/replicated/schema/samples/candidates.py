@@ -32,7 +32,7 @@ _UUID: Final = "0a1b2c3d-0000-{}000-8000-00000000000f"
 _VALUES: Final[dict[str, list[Any]]] = {
     "None": [None],
     "bool": [True, False],
-    "int": [7, 0, 1, -1, -(2**53), 2**53],
+    "int": [7, 0, 1, -1, 2001, -(2**53), 2**53],
     "float": [1.5, 0.0, 0.123456789, -1.5, 1e15],
     "Decimal": ["19.90", "0", "0.123456789", "-1.5", "1000000000000000"],
     "str": ["Ann", "ann", "", "Zoë  O'Neil-Voß_<@1>\n", " a@b.org ", "Ann@Example.org", "http://Example.org/a/"],

@@ -136,6 +136,10 @@ class Story:
         for key in keys:
             self.client.kv.delete(key)
 
+    def store_all_fields(self):
+        bank = self.live.module.Bank
+        change_rows(bank.on(self.client), bank.rows, name=None)
+
     def show(self, outcome, new, detail=""):
         old_source, new_source = (release.program.source.removeprefix(classes.HEAD) for release in (self.live, new))
         print(f"seed {self.seed}, {new.program.kind}: {outcome} {detail}\n{old_source}\n{new_source}")
@@ -158,15 +162,14 @@ class Story:
             new.shape_file, refusal = shape_file, new.refusal(self.client)
             yield self.show("REFUSED ALTHOUGH ACCEPTED", new, refusal) if refusal else "removed with accept="
         if not harmed and "the code that fills it in has changed" in refusal:
-            bank = self.live.module.Bank
-            change_rows(bank.on(self.client), bank.rows, name=None)
+            self.store_all_fields()
             new, shape_file = Release(program, self.name), new.shape_file  # The refused one would wait for a recheck.
             new.shape_file, refusal = shape_file, new.refusal(self.client)
             yield self.show("NOT CURED", new, refusal) if "fills it in" in refusal else "cured by change_rows"
         if "the field is gone" in refusal or (refusal and not harmed):
             return
         if refusal:
-            yield from self.repair(new, harmed)
+            yield from self.repair(new, harmed, refusal)
         else:
             self.sources.append(new.program.source)
             new.write(self.client, range(8 * number, 8 * number + 8))
@@ -194,12 +197,14 @@ class Story:
             outcome = "refused for a rolled-back release" if self.has_rolled_back else "OTHER IDS"
             yield self.show(outcome, new, f"{reported}\n{refusal}")
 
-    def repair(self, refused, harmed):
+    def repair(self, refused, harmed, advice):
         """The release serves once the harmed rows are gone, and stops serving when a restore brings them back."""
         restores = self.rng.random() < 0.25
         if restores:
             self.run("backup", backup := self.folder / f"{uuid4()}.backup")
         self.delete(harmed)
+        if "the code that fills it in has changed" in advice:  # Any edit of that code counts, even for another field.
+            self.store_all_fields()
         new = Release(refused.program, self.name)
         new.shape_file = refused.shape_file
         if refusal := new.refusal(self.client):

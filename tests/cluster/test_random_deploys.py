@@ -26,6 +26,7 @@ CHANGES = [*classes.CHANGES, classes.change_key, classes.remove_field, classes.a
 CHANGES += [classes.change_spelling, classes.change_default_and_spelling, *[classes.reuse_name] * 2] * 2
 CHANGES += [classes.edit_constant, classes.add_filled_field, *[classes.edit_filler] * 2] * 3
 UNREADABLE = "unreadable"
+UNUSED = "Annotated[Any, 'unused']"
 
 
 @pytest.fixture(scope="module")
@@ -95,13 +96,19 @@ class Release:
         return {*ids}
 
 
+def unstored_value(column):
+    """What a row reads if it lacks the field: the default, or what the record's code fills in for it."""
+    default = literal_eval(column.default)
+    return default or int(column.rule.removeprefix("V or")) if column.rule.startswith("V or") else default
+
+
 def harmed_keys(old, new, client):
     """The rows that a new release loses, or reads with other values. A new field must read its default."""
     before, after, again = old.read(client), new.read(client), new.read(client)
     defaults = {
-        column.origin: literal_eval(column.default)
+        column.origin: unstored_value(column)
         for column in new.program.columns
-        if column.default not in ("", "uuid4") and not column.rule.startswith("V or")
+        if column.default not in ("", "uuid4", "None")
     }
     if new.program.kind == "typed dict":
         defaults = dict.fromkeys(defaults)
@@ -161,6 +168,13 @@ class Story:
             new, shape_file = Release(program, self.name), new.shape_file
             new.shape_file, refusal = shape_file, new.refusal(self.client)
             yield self.show("REFUSED ALTHOUGH ACCEPTED", new, refusal) if refusal else "removed with accept="
+        if "at this position of the array" in refusal:
+            program.columns.insert(-1, classes.Column(f"f{next(program.names)}", "bool", UNUSED, default="None"))
+            program.accepted = re.findall(r'left values here.*this, add accept=\["(.+?)"\]', refusal)
+            new = Release(program, self.name)
+            new.reported(self.live, self.folder / "shape.json")
+            harmed, refusal = harmed_keys(self.live, new, self.client), new.refusal(self.client)
+            yield self.show("NOT CURED", new, refusal) if harmed or refusal else "cured by an unused position"
         if not harmed and "the code that fills it in has changed" in refusal:
             self.store_all_fields()
             new, shape_file = Release(program, self.name), new.shape_file  # The refused one would wait for a recheck.
@@ -207,7 +221,15 @@ class Story:
             self.store_all_fields()
         new = Release(refused.program, self.name)
         new.shape_file = refused.shape_file
-        if refusal := new.refusal(self.client):
+        refusal = new.refusal(self.client)
+        if f'"{new.program.columns[-1].name}_2"' in refusal:
+            # An old value happens to equal the new default. For the store, a new name is the advised `stored_as=`.
+            refused.program.columns[-1].name += "_2"
+            new, restores = Release(refused.program, self.name), False
+            new.reported(self.live, self.folder / "shape.json")
+            refusal = new.refusal(self.client)
+            yield "needed another stored name"
+        if refusal:
             yield self.show("REFUSED AFTER THE REPAIR", new, refusal)
         elif restores:
             self.run("restore", backup, "--replace")

@@ -111,7 +111,10 @@ def returning_field_risks(release: NewRelease) -> Iterator[SchemaRisk]:
     for place in (place for place in release.added_fields() if release.has_had(place.path)):
         advice = f'unless you renamed another field to it, add stored_as={{"{place.path}": "{place.key}_2"}}'
         if place.key.isdecimal():
-            advice = "leave an unused field at this position of the array, and add the new one after it"
+            advice = (
+                "put a field such as `unused: Any = None` at this position of the array, accept this for it, and add "
+                "the new one after it"
+            )
         finding = SchemaFinding(place.path, Harm.MEANING, "a removed field has left values here", advice)
         # For a field of the class itself, anything that is still stored under that name confirms the risk.
         yield SchemaRisk(finding, place.field, release.predicates(place.path).has_field if place.record else any_row)

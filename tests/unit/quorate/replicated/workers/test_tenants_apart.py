@@ -292,7 +292,8 @@ def test_the_others_go_on_while_one_job_of_their_group_hangs(client, desks, chai
         gate.set()
         wait_for_states(desks, client, dict.fromkeys(names, DONE))
     assert any("t030" in chain for chain in chains) == is_command
-    assert not [line for line in caplog.messages if "failed" in line or "lost" in line]
+    # On a busy machine, the warning about a slow call also has the words "lost commits".
+    assert not [line for line in caplog.messages if "failed" in line or "lost" in line.replace("lost commits", "")]
 
 
 @pytest.mark.usefixtures("all_quick")

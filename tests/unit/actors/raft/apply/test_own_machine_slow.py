@@ -82,3 +82,9 @@ async def restarted(built: House) -> list[float]:
         await built.status()
         waits.append(built.stage.loop.time() - before)
     return waits
+
+
+@pytest.fixture(autouse=True)
+def never_starved(monkeypatch):
+    """On a busy machine, a slow entry would be put down to a lack of processor time."""
+    monkeypatch.setattr("actors.runtime.starvation.Starvation.explains", lambda *_: False)

@@ -1,7 +1,5 @@
 """The command line, started by `python cli.py`.  Its commands are in commands/."""
 
-from __future__ import annotations
-
 import gc
 import os
 import signal

@@ -1,17 +1,20 @@
-"""The actors of a server, and the server that they make up.
+"""The actors of a server. The folders are its supervision tree, which server/wiring.py builds.
 
-- server/: one server: its supervision tree, its start and its stop
-- etcd/, http/: etcd's API; the HTTP API and the status page
-- gateway/: the requests of all clients, on their way to Raft
-- gossip/, raft/: membership and consensus; reconciler/: brings Raft's configuration in line with gossip's members
-- events/, keyring/, console/: event streams and handlers, the cluster's keys, a look inside
-- backups/: backups to a folder or a bucket
-- persistence.py, links.py: the disk and the network
-- runtime/: how actors get messages, take turns and are restarted
-- config.py, identity.py, app.py: a server's settings, its identity and its state machine
-- origin.py: what a cluster's id and term tell of its recoveries
-- verdict.py: whether the backup target lets a server serve
-- exposure.py: who can use a server without a key
-- progress.py: how far a long wait has come
-- leaving.py: leaving a cluster for good
+The supervisor "root" has the core:
+
+- gossip/ finds the servers, and raft/ puts the writes in order.
+- reconciler/ keeps Raft's list of servers in line with gossip's members.
+- persistence.py has the disk, links.py has the network, and keyring/ has the cluster's keys.
+
+Two more supervisors have the actors that serve clients. The core imports nothing from their folders:
+
+- edge/: the gateway, events, the console and backups
+- web/: HTTP and etcd's API
+
+The rest are not actors:
+
+- runtime/: mailboxes and supervisors
+- server/: one server, which starts and stops the tree
+- config.py: a server's settings
+- shared/: what several actors know of their server
 """

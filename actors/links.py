@@ -13,14 +13,14 @@ import asyncio
 from functools import partial
 
 from actors.config import NodeConfig
-from actors.exposure import PortAccess, port_access
 from actors.gossip.messages import LookElsewhere, NoLink, SuspectDead
-from actors.identity import Identity
 from actors.keyring.keyring import Keyring
 from actors.keyring.messages import UseRing
 from actors.raft.core.messages import KeepLinks, LinkBroke, PeerGone
 from actors.runtime.actor import Actor, Context, Sender, handles
 from actors.runtime.system import System
+from actors.shared.exposure import PortAccess, port_access
+from actors.shared.identity import Identity
 from transport.limits import LinkLimits
 from transport.links.links import LinkConfig, Links
 from transport.links.listener import Arrival

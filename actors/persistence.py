@@ -47,8 +47,6 @@ The disk's errors are all `StorageError`s. A `WriteError` means that nothing of 
 `FullAtSync` is the case of rule 5. Any other one falls under rule 4 or 7.
 """
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect_left
 from collections import defaultdict

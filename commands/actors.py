@@ -5,11 +5,9 @@ reaching a server, and passes the command a `Remote`. That asks the server for a
 JSON or as the text that a view makes of it.
 """
 
-from __future__ import annotations
-
 import click
 
-from actors.console.views import actors_view, dead_letters_view, list_view, tree_view
+from actors.edge.console.views import actors_view, dead_letters_view, list_view, tree_view
 from commands.common.groups import CommandGroup
 from commands.common.remote import Remote, remote_command
 from quorate.settings.option_types import Text

@@ -11,8 +11,6 @@ Damage gives the exit code 1, as any QuorateError does. Whatever prevents the ch
 that a script can tell the two apart.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys
@@ -25,7 +23,7 @@ from typing import BinaryIO
 import click
 from msgspec import to_builtins
 
-from actors.backups.lease import NAME as LEASE_NAME
+from actors.edge.backups.lease import NAME as LEASE_NAME
 from commands.backups.key import backup_key_option, decrypted, with_key
 from commands.backups.locations import (
     InputLocation,

@@ -9,8 +9,6 @@ After the commands, this file has the table of `status`, and the wait with which
 no firewall, because the servers of a local cluster drop messages themselves when they are asked to.
 """
 
-from __future__ import annotations
-
 import signal
 import time
 from collections.abc import Iterable, Mapping, Sequence
@@ -21,7 +19,7 @@ import click
 import msgspec
 
 from actors.config import DEFAULT_PORT, VOTERS_MAX_DEFAULT
-from actors.console.views import columns
+from actors.edge.console.views import columns
 from commands.common.groups import CommandGroup
 from commands.common.printing import draw, is_terminal, overwrite, say
 from commands.common.remote import LOCAL_CLUSTER, format_option

@@ -1,7 +1,5 @@
 """The command `console`: attach this terminal to the aiomonitor console of a running server."""
 
-from __future__ import annotations
-
 import socket
 import sys
 from typing import Final

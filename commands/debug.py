@@ -8,8 +8,6 @@ with a file for each of `OPERATIONS`, its log, and errors.json, which says what 
 are the files of one server by name, and `answers` has the parts of all servers by folder.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import re
@@ -21,7 +19,7 @@ from typing import Any, Final
 import click
 from msgspec.structs import replace
 
-from actors.events.handlers import listed_handlers
+from actors.shared.event_handlers import listed_handlers
 from commands.common.atomic_file import whole_file
 from commands.common.groups import CommandGroup
 from commands.common.printing import say

@@ -12,8 +12,6 @@ the members that are `expected` to reply. "query.follow" then streams the *repli
   acknowledge.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Mapping
 from datetime import datetime
@@ -23,7 +21,7 @@ import click
 from click.core import ParameterSource
 from msgspec.structs import replace
 
-from actors.events.event_json import RESTART
+from actors.edge.events.event_json import RESTART
 from commands.common.groups import CommandGroup
 from commands.common.printing import say, say_json, say_lines
 from commands.common.remote import DEFAULT_TIMEOUT_S, Remote, remote_command

@@ -4,8 +4,6 @@ The *guardian* is a small process (lock_guardian.py) that runs the command, and 
 gets SIGTERM or when `lock` dies. `run_guarded` is cancelled when the lock is lost, and then sends that SIGTERM.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

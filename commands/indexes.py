@@ -5,8 +5,6 @@ long as that key exists. A second key beside it (UNIQUE_FLAG) makes the index un
 gives a unique index to all instances. So dropping an index means deleting these keys.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from itertools import islice
@@ -14,7 +12,7 @@ from typing import Any, Final, NamedTuple
 
 import click
 
-from actors.console.views import table
+from actors.edge.console.views import table
 from commands.common.groups import CommandGroup
 from commands.common.remote import Remote, remote_command
 from quorate.replicated.encoding.layout import path_segment

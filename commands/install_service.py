@@ -4,8 +4,6 @@ It creates the user `quorate`, and fills in the sample units and the sample conf
 are rewritten each time, but an existing configuration or key file is never changed.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

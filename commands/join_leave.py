@@ -1,7 +1,5 @@
 """Who belongs to a cluster: `join`, `leave` and `force-leave`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

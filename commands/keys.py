@@ -8,8 +8,6 @@ The request `keys.list` gives a row for each member. A row has the fingerprints 
 `holds`, that of the key with which it connects in `uses`, its `stage`, and an `error` if it has not answered.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Sequence
@@ -18,7 +16,7 @@ from typing import Any
 
 import click
 
-from actors.console.views import columns
+from actors.edge.console.views import columns
 from actors.keyring.keyring import proof_of
 from actors.keyring.rotation import Done, ListKeys, Rotation, Tell
 from commands.common.atomic_file import sync_name

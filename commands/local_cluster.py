@@ -7,8 +7,6 @@ Server N, counted from 0, uses the base port plus 10·N. HTTP has the port after
 etcd's API the one after those. So server 0 has the base port itself, and commands find it without --address.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

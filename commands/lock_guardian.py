@@ -11,8 +11,6 @@ them, and the command can read from the terminal.  So the guardian finds the com
 group.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -4,8 +4,6 @@ Regular expressions are evaluated here and not in the server, so that a slow one
 asks twice a second, so it can miss a change that lasts less long. `event watch` and `members --why` show those too.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import time
@@ -16,7 +14,7 @@ from warnings import catch_warnings
 
 import click
 
-from actors.console.views import Row, members_detailed_view, members_view, why_view
+from actors.edge.console.views import Row, members_detailed_view, members_view, why_view
 from commands.common.printing import draw, is_terminal, plain
 from commands.common.remote import Remote, remote_command
 from commands.monitor import LongPoller

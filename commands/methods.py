@@ -1,12 +1,10 @@
 """`methods`: what the methods of replicated classes cost, summed over the whole cluster."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import click
 
-from actors.console.views import Row, table
+from actors.edge.console.views import Row, table
 from commands.common.remote import Remote, remote_command
 
 _COUNTS: Final = {

@@ -5,8 +5,6 @@
 After a lost connection we connect again, because the server may only have changed its key or restarted its gateway.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack
 from datetime import datetime

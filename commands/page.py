@@ -4,8 +4,6 @@ The page's requests go to the server's own port, encrypted and with the rights o
 token and no HTTP port, and keeps nothing of the visit.  The link contains a token, which this process checks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from contextlib import suppress
@@ -52,7 +50,7 @@ def page(remote: Remote, listen: str, lasts_s: float) -> None:
 
 
 async def _serve(remote: Remote, name: str, address: Address, lasts_s: float) -> None:
-    from actors.http.relay import relayed_page
+    from actors.web.http.relay import relayed_page
     from transport.keys import load
 
     stopped = asyncio.Event()

@@ -1,12 +1,10 @@
 """The command `raft`: look at the Raft configuration, and operate it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click
 
-from actors.console.views import peers_view
+from actors.edge.console.views import peers_view
 from commands.common.groups import CommandGroup
 from commands.common.remote import Remote, remote_command
 from quorate.settings.option_types import NON_EMPTY

@@ -11,8 +11,6 @@ leader can end it, and only in favour of its own store. So `keep` first makes th
 that differ are then *resynced*, which means that a snapshot of the leader replaces their store.
 """
 
-from __future__ import annotations
-
 import heapq
 import time
 from collections.abc import Container, Iterator, Mapping
@@ -24,8 +22,8 @@ import click
 from msgspec.structs import replace
 from tenacity import RetryError, Retrying, retry_if_exception_type, retry_if_result, stop_after_delay, wait_fixed
 
-from actors.console.views import table
-from actors.gateway.admission.permissions import EVERY_KEY, missing_right
+from actors.edge.console.views import table
+from actors.edge.gateway.admission.permissions import EVERY_KEY, missing_right
 from commands.common.groups import CommandGroup
 from commands.common.printing import say
 from commands.common.remote import Remote, remote_command

@@ -1,7 +1,5 @@
 """Advice for somebody who starts a second server on one machine without giving it its own port and data directory."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import count

@@ -1,10 +1,8 @@
 """`sizes`: which tables, queues and topics fill the store."""
 
-from __future__ import annotations
-
 import click
 
-from actors.console.views import Row, table
+from actors.edge.console.views import Row, table
 from commands.common.remote import Remote, remote_command
 from transport.util.text import amount, duration
 

@@ -1,10 +1,8 @@
 """The command `tags`: change the tags of a running server."""
 
-from __future__ import annotations
-
 import click
 
-from actors.console.views import tags_view
+from actors.edge.console.views import tags_view
 from commands.common.groups import CommandGroup
 from commands.common.remote import Remote, remote_command
 from quorate.settings.option_types import TAGS, TEXT, joined

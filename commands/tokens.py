@@ -4,8 +4,6 @@ That file is TOML, with a table `[[token]]` for each token. Servers read each ta
 name, hash, role and prefixes. We only append text, so that the file's comments and layout stay as they are.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import secrets
@@ -51,7 +49,7 @@ def generate(file: Path, name: str, role: str, prefixes: tuple[str, ...]) -> Non
     Save the token now, because FILE contains only its hash and the token cannot be shown again. Start each server
     with --http-tokens FILE. Running servers notice when the file changes.
     """
-    from actors.gateway.admission.tokens import TOKENS_MAX, read_grants
+    from actors.edge.gateway.admission.tokens import TOKENS_MAX, read_grants
 
     if not name.isprintable():
         raise click.BadParameter("the name must contain only printable characters", param_hint="--name")

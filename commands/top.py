@@ -6,8 +6,6 @@ between two samples. Committed entries are those of the whole cluster, and reque
 If the output is not a terminal, or --format asks for something other than a table, we take two samples and print once.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Sequence
@@ -16,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 from attrs import frozen
 
-from actors.console.views import cell, table
+from actors.edge.console.views import cell, table
 from commands.common.printing import is_terminal, plain
 from commands.common.remote import Remote, remote_command
 from commands.monitor import LongPoller

@@ -1,10 +1,8 @@
 """The command `verify`: compare the replicas now."""
 
-from __future__ import annotations
-
 import click
 
-from actors.console.views import verify_view
+from actors.edge.console.views import verify_view
 from commands.common.remote import Remote, remote_command
 from commands.status import UnhealthyError
 from transport.errors import QuorateError

@@ -1,11 +1,9 @@
 """The commands about this program: `version` and `completion`."""
 
-from __future__ import annotations
-
 import click
 from click.shell_completion import get_completion_class
 
-from actors.console.views import fields
+from actors.edge.console.views import fields
 from commands.common.printing import say_json, say_lines
 from commands.common.remote import FORMATS
 from quorate.settings.option_types import Choice
@@ -42,7 +40,7 @@ def completion(shell: str, name: str) -> None:
 )
 def version(form: str) -> None:
     """Print the versions of Quorate, Python and the main libraries."""
-    from actors.gateway.operations.reports import version_report
+    from actors.edge.gateway.operations.reports import version_report
 
     parts = version_report()
     if form == "table":

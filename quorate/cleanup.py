@@ -12,8 +12,6 @@ Before a client closes, `Cleanup.finish` waits a moment for three things:
   that block, so that they leave the queue while the client still works.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Coroutine
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """The errors of the key-value store, beside those of every client (transport/client/errors.py)."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from transport.client.errors import BadRequest, ClientError

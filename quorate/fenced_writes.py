@@ -13,8 +13,6 @@ guards, because they would become too large, or because a failed guard would run
 can only read the guards just before we send the write, so a lock that is lost in between goes unnoticed.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 

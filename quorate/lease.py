@@ -13,23 +13,18 @@ revoked by a task of the client's `Cleanup`, and `outcome` waits for that task w
 a lease that was never entered.
 """
 
-from __future__ import annotations
-
 import asyncio
+from collections.abc import Callable
 from types import TracebackType
-from typing import TYPE_CHECKING, Final, Self
+from typing import Final, Self
 
 from quorate.cleanup import cleanup_of, outcome
 from quorate.errors import LeaseLost
+from quorate.key_value import KeyValue
 from quorate.unstarted import NeedsStart, note_start
 from quorate.watch import is_transient
 from transport.client.errors import ClientError, ClusterReplaced, NotFound, TurnedAway
 from transport.system.clock import boot_time
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from quorate.key_value import KeyValue
 
 RENEWALS: Final = 3
 """How many times a lease is renewed per `ttl_s`."""

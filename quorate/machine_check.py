@@ -8,8 +8,6 @@ compared with the first child, and not with our own first run, because our hash 
 shift the clock of `datetime`, which is read in C, so they watch for calls such as `datetime.now` instead.
 """
 
-from __future__ import annotations
-
 import os
 import pickle
 import subprocess

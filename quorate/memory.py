@@ -13,8 +13,6 @@ of a server. And the locks and leases that the program holds must survive a jump
 arranges. The functions at the end give the rest of Quorate access to a client's store.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -17,8 +17,6 @@ Several methods read the keys of a queue. A *claim* is a consumer's hold on an i
     replicated/CLASS/INSTANCE/~queue/FIELD/claimed/TOKEN/NAME   a claimed item, which becomes ready at its deadline
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

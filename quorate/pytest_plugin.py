@@ -6,8 +6,6 @@ The import has this effect, not the fixture, because an application may call `ho
 collecting the tests. pytest does not load this module by itself, because some tests need their real server.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """The store's answers as results or exceptions.  The command line uses them too, so this imports no event loop."""
 
-from __future__ import annotations
-
 from quorate.errors import Compacted, Conflict, StoredDuplicate, StoreFull
 from storage.kv.messages.protocol import Failed, decode_result
 from transport.client.errors import NO_ROOM, BadRequest, ClientError, NotFound, Refused, RequestFailed, TooLarge

@@ -19,8 +19,6 @@ To run your own state machine, pass its class or `(3, Class)` as the parameter, 
 class that would harm its stored data.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -1,7 +1,5 @@
 """Warns about an object that was made but never started, as Python does for a coroutine that is never awaited."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from typing import Final

@@ -5,8 +5,6 @@ are some, or until the server answers without any. The server keeps nothing betw
 watch simply asks another one.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from itertools import groupby

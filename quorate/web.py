@@ -25,8 +25,6 @@ which its calls find the position. Once `block.is_open` is false, queries ignore
 The application never sees these cookies, because caches such as Django's use the Cookie header as a key.
 """
 
-from __future__ import annotations
-
 import re
 import secrets
 from collections import deque
@@ -35,13 +33,11 @@ from email.utils import mktime_tz, parsedate_tz
 from functools import lru_cache
 from itertools import chain, islice
 from time import time
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 from zlib import crc32
 
 from quorate.bookmarks import BLOCK, BookmarkScope, RequestPosition, parse
-
-if TYPE_CHECKING:
-    from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
 __all__ = ["ASGIBookmarks", "WSGIBookmarks"]
 

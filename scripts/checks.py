@@ -5,8 +5,6 @@ is recorded for the product's code. The same command then resumes after an inter
 what has passed. This file uses only the standard library, because its first stage installs everything else.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import signal

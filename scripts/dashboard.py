@@ -1,11 +1,9 @@
 """The Grafana dashboard, which `make reference` writes to deploy/monitoring/dashboard.json."""
 
-from __future__ import annotations
-
 import json
 from typing import Any, Final
 
-from actors.gateway.operations.metrics import DEFINITIONS, PREFIX
+from actors.edge.gateway.operations.metrics import DEFINITIONS, PREFIX
 
 Panel = dict[str, Any]
 

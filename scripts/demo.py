@@ -3,8 +3,6 @@
 The servers are real processes with real files, as with `cluster up`. All of them are removed at the end.
 """
 
-from __future__ import annotations
-
 import sys
 import tempfile
 import threading

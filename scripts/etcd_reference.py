@@ -1,20 +1,18 @@
 """The page of etcd's methods, from their table and the docstrings of their handlers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import groupby
 from typing import Final
 
 from msgspec.structs import fields
 
-from actors.etcd.auth import Auth
-from actors.etcd.cluster import ClusterService
-from actors.etcd.keys import KvService, LeaseService
-from actors.etcd.locks import LockService
-from actors.etcd.methods import METHODS, MethodKind, Rpc
-from actors.etcd.snapshot import SnapshotService
-from actors.etcd.watch import WatchService
+from actors.web.etcd.auth import Auth
+from actors.web.etcd.cluster import ClusterService
+from actors.web.etcd.keys import KvService, LeaseService
+from actors.web.etcd.locks import LockService
+from actors.web.etcd.methods import METHODS, MethodKind, Rpc
+from actors.web.etcd.snapshot import SnapshotService
+from actors.web.etcd.watch import WatchService
 
 HEAD: Final = """\
 # Methods of etcd's API

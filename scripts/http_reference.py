@@ -1,13 +1,11 @@
-"""The reference of HTTP, made from the OpenAPI document in actors/http/openapi.py."""
-
-from __future__ import annotations
+"""The reference of HTTP, made from the OpenAPI document in actors/web/http/openapi.py."""
 
 import json
 import re
 from collections.abc import Iterator
 from typing import Any, Final
 
-from actors.http.openapi import DOCUMENT, NO_METHOD, SCHEMAS
+from actors.web.http.openapi import DOCUMENT, NO_METHOD, SCHEMAS
 
 METHODS: Final = ("get", "put", "post", "delete")
 ANY_OBJECT: Final = "an object"

@@ -1,17 +1,15 @@
 """The page of limits.  The numbers come from the constants in the code."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from importlib import import_module
 from typing import Final, NamedTuple
 
-from actors.etcd.feed import HELD_BYTES_MAX
-from actors.etcd.grpc.limits import CALLS_MAX
-from actors.gateway.admission.budget import FREE_BYTES, SMALL_BYTES, ClientMemoryBudget, MemoryPool, with_spare
-from actors.gateway.admission.request_limits import TIMEOUT_MAX_S, GatewayLimits
-from actors.http.limits import CONNECTIONS_MAX, READ_BYTES
-from actors.http.sending import PART_BYTES
+from actors.edge.gateway.admission.budget import FREE_BYTES, SMALL_BYTES, ClientMemoryBudget, MemoryPool, with_spare
+from actors.edge.gateway.admission.request_limits import TIMEOUT_MAX_S, GatewayLimits
+from actors.web.etcd.feed import HELD_BYTES_MAX
+from actors.web.etcd.grpc.limits import CALLS_MAX
+from actors.web.http.limits import CONNECTIONS_MAX, READ_BYTES
+from actors.web.http.sending import PART_BYTES
 from transport.limits import LinkLimits
 from transport.liveness import CROWDED_STALL_S, STALL_S
 from transport.local_socket import LOCAL_BYTES_MAX
@@ -61,7 +59,7 @@ class Limit(NamedTuple):
     beyond: str
 
 
-_GRPC: Final = "actors.etcd.grpc.limits"
+_GRPC: Final = "actors.web.etcd.grpc.limits"
 
 SECTIONS: Final = {
     "The limits that programs meet": (
@@ -198,7 +196,7 @@ SECTIONS: Final = {
             "keys and sort fields of a sorted range, or what a transaction reads at past revisions; "
             "each key counts as 100 bytes more",
             _size,
-            "actors.etcd.store_client RANGE_BYTES_MAX",
+            "actors.web.etcd.store_client RANGE_BYTES_MAX",
             "refused: read it in parts, with `limit`",
         ),
         Limit(
@@ -228,7 +226,7 @@ SECTIONS: Final = {
         Limit(
             "values that one revision replaces or removes in the range of a watch",
             _size,
-            "actors.etcd.feed RECORDS_BYTES_MAX",
+            "actors.web.etcd.feed RECORDS_BYTES_MAX",
             "further events of that revision have no `prev_kv`",
         ),
         Limit("keys that `move` loads at once", _count, "storage.kv.messages.etcd_protocol LOAD_KEYS_MAX", "refused"),
@@ -402,41 +400,43 @@ SECTIONS: Final = {
         Limit(
             "time that a server spends on a request, whatever its `timeout`",
             _time,
-            "actors.gateway.admission.request_limits TIMEOUT_MAX_S",
+            "actors.edge.gateway.admission.request_limits TIMEOUT_MAX_S",
             "the answer is a timeout",
         ),
         Limit("`--timeout` of a command", _time, "quorate.settings.option_types SECONDS_MAX", "refused"),
         Limit(
             "operators' requests in progress, such as `status`",
             _count,
-            "actors.gateway.admission.request_limits GatewayLimits.operations_max",
+            "actors.edge.gateway.admission.request_limits GatewayLimits.operations_max",
             "turned away",
         ),
         Limit(
             "watches at one server",
             _count,
-            "actors.gateway.admission.request_limits GatewayLimits.watches_max",
+            "actors.edge.gateway.admission.request_limits GatewayLimits.watches_max",
             "turned away",
         ),
-        Limit("watches at one server over HTTP", _count, "actors.http.limits STREAMS_MAX", "turned away"),
-        Limit("watches at one server by etcd's API", _count, "actors.etcd.watch WATCHERS_MAX", "turned away"),
-        Limit("waiting Lock and Election calls of etcd's API", _count, "actors.etcd.locks WAITING_MAX", "turned away"),
+        Limit("watches at one server over HTTP", _count, "actors.web.http.limits STREAMS_MAX", "turned away"),
+        Limit("watches at one server by etcd's API", _count, "actors.web.etcd.watch WATCHERS_MAX", "turned away"),
+        Limit(
+            "waiting Lock and Election calls of etcd's API", _count, "actors.web.etcd.locks WAITING_MAX", "turned away"
+        ),
         Limit(
             "numbers, strings and lists in one read or write of the store, or in etcd's JSON",
             _count,
-            "actors.gateway.admission.screening VALUES_MAX",
+            "actors.edge.gateway.admission.screening VALUES_MAX",
             "refused",
         ),
         Limit(
             "numbers, strings and lists in all reads or writes of a request",
             _count,
-            "actors.gateway.admission.screening REQUEST_VALUES_MAX",
+            "actors.edge.gateway.admission.screening REQUEST_VALUES_MAX",
             "refused",
         ),
         Limit(
             "arguments of an operator's request",
             _size,
-            "actors.gateway.admission.screening ARGUMENT_BYTES_MAX",
+            "actors.edge.gateway.admission.screening ARGUMENT_BYTES_MAX",
             "refused",
         ),
         Limit("a request by gRPC", _size, f"{_GRPC} MESSAGE_BYTES_MAX", "refused"),
@@ -459,13 +459,13 @@ SECTIONS: Final = {
         Limit(
             "connections to a server's HTTP, or its `--etcd`; at most a quarter of its open files",
             _count,
-            "actors.http.limits CONNECTIONS_MAX",
+            "actors.web.http.limits CONNECTIONS_MAX",
             "idle new connections are closed first; then turned away",
         ),
         Limit(
             "clients that follow one server's log, or its events",
             _count,
-            "actors.events.stream READERS_MAX",
+            "actors.edge.events.stream READERS_MAX",
             "turned away",
         ),
     ),
@@ -495,7 +495,7 @@ SECTIONS: Final = {
         Limit("time for replies to a query", _time, "actors.gossip.messages QUERY_TIMEOUT_S_MAX", "refused"),
         Limit("queries of one server that wait for replies", _count, "actors.gossip.events ASKED_MAX", "refused"),
         Limit("one reply to a query", _size, "actors.gossip.messages ANSWER_BYTES_MAX", "an error is sent instead"),
-        Limit("event handlers of one server", _count, "actors.events.handlers HANDLERS_MAX", "refused"),
+        Limit("event handlers of one server", _count, "actors.shared.event_handlers HANDLERS_MAX", "refused"),
     ),
     "Configuration, keys and tokens": (
         Limit(
@@ -504,7 +504,7 @@ SECTIONS: Final = {
         Limit("parts of a dotted key in such a file", _count, "transport.util.text KEY_PARTS_MAX", "refused"),
         Limit("`--stop-timeout`, and `--grace` of `run`", _time, "actors.config STOP_TIMEOUT_MAX_S", "refused"),
         Limit("`--backup-every`", _days, "actors.config BACKUP_EVERY_MAX_S", "refused"),
-        Limit("tokens in one file", _count, "actors.gateway.admission.tokens TOKENS_MAX", "refused"),
+        Limit("tokens in one file", _count, "actors.edge.gateway.admission.tokens TOKENS_MAX", "refused"),
         Limit(
             "prefixes in a client's key file, plus 2 bytes each",
             _size,
@@ -530,13 +530,13 @@ INTERNAL_SECTIONS: Final = {
         Limit(
             "commands and queries in progress at a server",
             _count,
-            "actors.gateway.admission.request_limits GatewayLimits.pending_max",
+            "actors.edge.gateway.admission.request_limits GatewayLimits.pending_max",
             "turned away",
         ),
         Limit(
             "commands and queries in progress, together",
             _size,
-            "actors.gateway.admission.request_limits GatewayLimits.pending_bytes_max",
+            "actors.edge.gateway.admission.request_limits GatewayLimits.pending_bytes_max",
             "turned away",
         ),
         Limit(
@@ -554,19 +554,19 @@ INTERNAL_SECTIONS: Final = {
         Limit(
             "lease renewals in progress by etcd's API; one stream may have a quarter of them",
             _count,
-            "actors.etcd.keys RENEWALS_MAX",
+            "actors.web.etcd.keys RENEWALS_MAX",
             "each stream can still renew one lease at a time, and its further renewals wait",
         ),
         Limit(
             "events that wait for slow watchers of etcd's API",
             _size,
-            "actors.etcd.feed HELD_BYTES_MAX",
+            "actors.web.etcd.feed HELD_BYTES_MAX",
             "those watchers continue from the history",
         ),
         Limit(
             "percent of a server's time that one client may take with nested transactions and large requests",
             _count,
-            "actors.gateway.admission.pacing SHARE_PERCENT",
+            "actors.edge.gateway.admission.pacing SHARE_PERCENT",
             "its next large request waits",
         ),
         Limit(

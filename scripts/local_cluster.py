@@ -1,7 +1,5 @@
 """`python scripts/local_cluster.py up 3` does the same as `python cli.py cluster up 3`."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

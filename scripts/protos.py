@@ -3,13 +3,11 @@
 The result is kept in the repository, so that neither a checkout nor a build needs protoc.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path
 
-FOLDER = Path(__file__).parent.parent / "actors/etcd/grpc/proto"
+FOLDER = Path(__file__).parent.parent / "actors/web/etcd/grpc/proto"
 
 
 def compile_to(target: Path) -> None:

@@ -2,10 +2,8 @@
 
 The pages about commands and configuration are made here, from the help texts in commands/.  Those about HTTP, etcd's
 API, Python and limits are made in the files beside this one, and that about metrics in
-actors/gateway/operations/metrics.py.
+actors/edge/gateway/operations/metrics.py.
 """
-
-from __future__ import annotations
 
 import inspect
 import re
@@ -15,7 +13,7 @@ from typing import Final
 
 import click
 
-from actors.gateway.operations.metrics import reference as metrics_reference
+from actors.edge.gateway.operations.metrics import reference as metrics_reference
 from commands.common.remote import remote_command
 from commands.root import root
 from commands.start import start

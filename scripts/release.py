@@ -4,8 +4,6 @@ The work is done in a temporary worktree, and the branch moves last. So a failur
 that git ignores gets into the package.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

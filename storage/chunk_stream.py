@@ -8,8 +8,6 @@ has to know each length.
 Several streams may follow each other in one snapshot, and each begins with a new chunk.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from struct import Struct
 from zlib import crc32

@@ -4,8 +4,6 @@ So no command of an application can be mistaken for a session's (sessions.py), a
 of a query has no envelope: its kind follows from the query.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -4,8 +4,6 @@ A command that fails raises none of these, but has its error as its result (stor
 committed command is applied would hit every server at once.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from transport.errors import QuorateError

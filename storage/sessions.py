@@ -30,8 +30,6 @@ level, answers batches of queries, and tells the key-value store of a recovery. 
 command or query, and MANY for several queries.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, repeat
@@ -280,7 +278,7 @@ class SessionMachine(StateMachine):
         self.on_use: Callable[[], None] | None = None
         """Called just before the first such change."""
         self.time_ms = 0
-        """The log's time (actors/raft/turn.py). The snapshot has it for the next leader."""
+        """The log's time (actors/raft/store/log_clock.py). The snapshot has it for the next leader."""
         self._last_number = 0
         """How many sessions were ever opened."""
         self._sessions: dict[bytes, _Session | bytes] = {}

@@ -4,8 +4,6 @@ The server looks for `Levelled`, `Timed`, `Weighing` and `Remembering` with `isi
 members. The functions here help the server take a snapshot, and judge an exception that a state machine has raised.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable, Iterable
 from inspect import isasyncgenfunction, isgeneratorfunction

@@ -3,8 +3,6 @@
 Nothing here asks a resolver or opens a socket.
 """
 
-from __future__ import annotations
-
 from ipaddress import IPv4Address, IPv6Address, ip_address
 
 from msgspec import Struct

@@ -18,8 +18,6 @@ In this file, a variable named `host` is an IP address without a port, and "" me
 address *is here* if this machine has it now.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import socket as net

@@ -8,8 +8,6 @@ A *probe* is a plain TCP connect to all addresses of a name at once (transport/h
 a thread. `original` returns the standard library's function even if gevent has patched it, so that thread is real.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection
 from contextlib import suppress

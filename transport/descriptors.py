@@ -4,8 +4,6 @@ libzmq ends the whole process when it finds none for its threads, and leaves a s
 the socket's monitor. So call `check_descriptors` before making a context or such a socket.
 """
 
-from __future__ import annotations
-
 import os
 
 from transport.errors import QuorateError

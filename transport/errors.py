@@ -4,8 +4,6 @@ Their text is for people: one line that says what failed, why, and what to try. 
 frame that does not decode, a full mailbox) are defined beside the code that raises them.
 """
 
-from __future__ import annotations
-
 from transport.util.public import public
 
 

@@ -4,8 +4,6 @@ Everything here blocks, because the command line has no event loop. Code on an e
 `original` returns the standard library's function even if gevent has patched it.
 """
 
-from __future__ import annotations
-
 import errno
 import socket as net
 import time

@@ -7,8 +7,6 @@ An instance is named by the *prefix* of its keys, such as "replicated/desk/main/
 a conflict, so that its method ran again.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Annotated, Final

@@ -6,8 +6,6 @@ peer, its *lanes*: an urgent one for heartbeats, votes and gossip, and a bulk on
 server. CURVE is ZeroMQ's encryption.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from attrs import asdict, frozen

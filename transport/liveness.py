@@ -9,8 +9,6 @@ sooner by TCP's keepalive, and a paused process by `ConnectionProgress`, which w
 host.
 """
 
-from __future__ import annotations
-
 import socket as net
 from typing import Final
 

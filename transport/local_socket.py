@@ -12,8 +12,6 @@ A frame is a length and a body.  The handshake shows that both ends know the tic
 Then the client sends one request at a time and gets its `Response` (protocol.py).  Any error ends the connection.
 """
 
-from __future__ import annotations
-
 import hmac
 import struct
 from typing import Final, Literal

@@ -9,8 +9,6 @@ losing messages, because inproc does not reconnect after a re-bind, and a cancel
 runtime also decides which actor is served next, and what becomes of a refused frame.
 """
 
-from __future__ import annotations
-
 from itertools import count
 from typing import Any
 

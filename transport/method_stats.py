@@ -7,8 +7,6 @@ A *lost commit* is a commit that had a conflict, so that its method ran again. T
 *contested*. Calls are also counted by instance (instance_stats.py).
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable
 from typing import Annotated, Final

@@ -3,8 +3,6 @@
 The kernel's routes say which address it would use towards a peer.  Asking them sends no packet.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket as net
 from collections.abc import Iterable, Sequence

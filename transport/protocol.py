@@ -5,8 +5,6 @@ back unchanged. Payloads are MessagePack, so that a server can hand a request on
 asks for. operations.py lists the operations. The *gateway* is the actor of a server that receives the requests.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from enum import StrEnum
 from typing import Annotated, Any, Final

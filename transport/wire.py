@@ -19,8 +19,6 @@ Clients send an origin without an id each time, so none can inherit a server's. 
 lost frames.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable
 from typing import Annotated, Any

@@ -19,8 +19,6 @@ with a higher incarnation replace older ones, so a number must never be used twi
 order joins, leaves and user events. The *links* are the actor that carries messages between servers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque
@@ -39,9 +37,9 @@ from actors.gossip.leave import ForceLeaveError
 from actors.gossip.member import GossipMember, Intent, Liveness, MemberRecord, MemberStatus, first_seen, record_error
 from actors.gossip.state import CLOCK_RESERVE, RESERVE
 from actors.gossip.tags import TagsError, changed, tags_at_start, tags_error
-from actors.identity import Identity
 from actors.runtime.actor import Actor, AskError, Context, Sender, Timer, handles
-from actors.verdict import OwnershipVerdict
+from actors.shared.identity import Identity
+from actors.shared.verdict import OwnershipVerdict
 from storage.disk.serf_db import KnownMember, SerfLoad, SerfLoaded, SerfWrite, SerfWritten, merged
 from transport.address import parse_address
 from transport.address_choice import servers_of

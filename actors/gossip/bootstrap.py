@@ -49,8 +49,6 @@ cluster uses the target, and the actor `mark` reads it for this module. The code
 - `Joiner` (join.py) asks peers to let this server in. Durations such as `listen_s` are settings (config.py).
 """
 
-from __future__ import annotations
-
 from hashlib import blake2b
 from math import inf
 from typing import TYPE_CHECKING, Final

@@ -8,8 +8,6 @@ A name is *written* as NAME, or as OLD:NEW while a cluster is being renamed. Its
 *given* name comes from this start's option, and the *stored* name from serf.db. An empty text means no name.
 """
 
-from __future__ import annotations
-
 import re
 from typing import TYPE_CHECKING, Final
 

@@ -60,7 +60,7 @@ class GossipConfig:
             two dials of a link, a handshake and call_interval_s.
         leave_timeout_s: how long a leave waits for acknowledgements.
         left_reap_s, failed_reap_s: when a member that left, or failed, is forgotten.
-        app: what the state machine is called (actors/app.py); a server with another one is not let in.
+        app: what the state machine is called (actors/shared/app.py); a server with another one is not let in.
         max_level: the highest level (storage/levels.py) at which this server founds a cluster, or 0 for no limit.
     """
 

@@ -6,8 +6,6 @@ send or a line to log, and the core (core.py) returns the effects to the actor a
 *incarnation* and *Lamport time* are the counters that say which of two records is newer (member.py).
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict, deque
 from functools import partial
 from heapq import heappop, heappush
@@ -28,7 +26,7 @@ if TYPE_CHECKING:
 
     from actors.gossip.config import GossipConfig
     from actors.gossip.member import MemberRecord
-    from actors.verdict import Succession
+    from actors.shared.verdict import Succession
 
 # The levels of the logging module, for `GossipState.note`.
 INFO = 20

@@ -14,8 +14,6 @@ carries the other member's coordinate. `Coordinates.observe` then moves this ser
 measured round trip is longer than the distance, and towards it if it is shorter.
 """
 
-from __future__ import annotations
-
 import struct
 from collections import deque
 from math import dist, isfinite, sqrt

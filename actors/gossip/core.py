@@ -13,8 +13,6 @@ A *record* is what is known of one member (member.py). Lifeguard's *health score
 seems slow itself, and then lengthens the timeouts of its probes.
 """
 
-from __future__ import annotations
-
 from math import inf
 from typing import TYPE_CHECKING, Protocol
 

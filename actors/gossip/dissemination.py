@@ -9,8 +9,6 @@ of the records that a server knows (members.py). Broadcasts also *piggyback* on 
 that they fill the spare room of those messages.
 """
 
-from __future__ import annotations
-
 from itertools import islice
 from math import inf
 from typing import TYPE_CHECKING, Final

@@ -12,8 +12,6 @@ hash of its events. If B's events above that floor have another hash, B sends th
 events that B lacks. Missed queries are not made up for.
 """
 
-from __future__ import annotations
-
 from math import inf
 from typing import TYPE_CHECKING, Final
 

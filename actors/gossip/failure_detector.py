@@ -13,8 +13,6 @@ score, which rises when this server seems to be the slow one, and then lengthens
 the latest news about members (`broadcasts.take`), beginning with the members in `first`.
 """
 
-from __future__ import annotations
-
 from math import inf
 from typing import TYPE_CHECKING
 

@@ -14,8 +14,6 @@ that says which cluster uses it.
 Two clusters never merge: each side keeps its cluster id and reports the other (second_cluster.py).
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from math import inf
 from typing import TYPE_CHECKING

@@ -9,8 +9,6 @@ A member is *live* unless it is dead or has left, so a suspect member is live. A
 digests are sums of a hash of each record, so two servers can compare their tables with one number.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from actors.gossip.member import DIGEST_MODULUS, GossipMember, Intent, MemberStatus

@@ -12,8 +12,6 @@ another. `ltime` is a Lamport time, a counter by which events are ordered. The a
 at the backup target. This file also checks the limits of user events and queries (`event_error`, `query_error`).
 """
 
-from __future__ import annotations
-
 from hashlib import blake2b
 from typing import Final, Literal
 
@@ -21,7 +19,7 @@ from msgspec import Struct, field
 
 from actors.gossip.member import COUNTER_MAX, ID_CHARS_MAX, NAME_CHARS_MAX, GossipMember, MemberRecord
 from actors.gossip.pattern import PatternError, compiled
-from actors.verdict import Succession
+from actors.shared.verdict import Succession
 from transport.wire import message
 
 # --- user events and queries, and their limits ---
@@ -447,8 +445,8 @@ BETWEEN_SERVERS: Final[tuple[type, ...]] = (
 # --- inside a server: questions and their answers ---
 
 
-# A message that forbids unknown fields has the arguments of an operation (actors/gateway/operations/operations.py):
-# clients know its field names and defaults.
+# A message that forbids unknown fields has the arguments of an operation
+# (actors/edge/gateway/operations/operations.py): clients know its field names and defaults.
 
 
 @message("gossip.members")

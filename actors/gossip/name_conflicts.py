@@ -4,8 +4,6 @@ Both cases end with the effect `EndProcess` on the server that has to yield. A *
 member, and its *incarnation* is a counter that only the member itself raises, also at each start (member.py).
 """
 
-from __future__ import annotations
-
 from heapq import nsmallest
 from math import inf
 from typing import TYPE_CHECKING

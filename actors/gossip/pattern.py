@@ -12,8 +12,6 @@ nondeterministic automaton (NFA) from back to front, because each state needs th
 the set of all states that the text so far can lead to.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from functools import lru_cache, reduce
 

@@ -6,8 +6,6 @@ address (second_cluster.py). Both call `refresh` again and again, and only that 
 needs is not looked up.
 """
 
-from __future__ import annotations
-
 from math import inf
 from typing import TYPE_CHECKING
 

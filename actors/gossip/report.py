@@ -5,8 +5,6 @@ converts to the core's clock by leaving out pauses of this process. A member's *
 the distance between two places estimates their round-trip time, or RTT (coordinates.py).
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from attrs import frozen

@@ -14,8 +14,6 @@ that it has heard. A *state exchange* is two members sending each other all thei
 `MemberStates` also forgets members that have been gone for long, and keeps the timelines for `members --why`.
 """
 
-from __future__ import annotations
-
 from math import inf
 from typing import TYPE_CHECKING, Final
 

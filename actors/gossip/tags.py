@@ -3,8 +3,6 @@
 Tags are KEY=VALUE labels that gossip spreads to all members. They come from `--tag`, or are set while the server runs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any
 

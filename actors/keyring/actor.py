@@ -17,8 +17,6 @@ The shared `Keyring` has the `ring` that is on the disk, which this actor sets, 
 sockets, which the links actor sets.  This actor also answers `keys list`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, Final
 

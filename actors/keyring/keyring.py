@@ -7,8 +7,6 @@ An operator's command rotates the key in *steps*. Each step tells one `member`, 
 rotation to the key whose text is `new`. The command signs a step with `proof_of`, and the server checks `is_proven`.
 """
 
-from __future__ import annotations
-
 import hmac
 from hashlib import sha256
 

@@ -8,8 +8,6 @@ An `urgent` message does not wait behind others.  With `retry=False`, a message 
 to the restarted actor.  An `owed` message gets into a full mailbox too.
 """
 
-from __future__ import annotations
-
 import msgspec
 from attrs import field, frozen
 

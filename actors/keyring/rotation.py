@@ -14,8 +14,6 @@ This module does no I/O.  The caller (commands/keys.py) asks `next` what to do, 
 The actions alternate: list the members' keys, tell one member its step, wait briefly, and list the keys again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 

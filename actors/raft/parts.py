@@ -10,25 +10,25 @@ import time
 from collections.abc import Callable, Iterable
 
 from actors.config import NodeConfig
-from actors.identity import Identity
 from actors.raft.apply.applier import Applier
 from actors.raft.apply.comparison import Comparison
 from actors.raft.core.core import RaftCore
-from actors.raft.duplicates import DuplicateWatch
-from actors.raft.instance_sizes import InstanceSizes
 from actors.raft.memory.guard import MemoryGuard
 from actors.raft.memory.headroom import Headroom
 from actors.raft.proposals import Proposals
-from actors.raft.restoring import Restoring
-from actors.raft.scheduler import BackgroundScheduler
 from actors.raft.snapshot_tasks import SnapshotMaker
-from actors.raft.table_sizes import TableSizes
-from actors.raft.turn import LogClock
-from actors.raft.unique_backfill import UniqueBackfill
-from actors.raft.wall_clock import WallClock
+from actors.raft.store.duplicates import DuplicateWatch
+from actors.raft.store.instance_sizes import InstanceSizes
+from actors.raft.store.log_clock import LogClock
+from actors.raft.store.restoring import Restoring
+from actors.raft.store.scheduler import BackgroundScheduler
+from actors.raft.store.table_sizes import TableSizes
+from actors.raft.store.unique_backfill import UniqueBackfill
+from actors.raft.store.wall_clock import WallClock
 from actors.runtime.actor import Context
+from actors.shared.identity import Identity
 from storage.kv.state.keyspace import Keyspace
-from storage.quota import Quota
+from storage.usage.quota import Quota
 
 
 class RaftParts:

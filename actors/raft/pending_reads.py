@@ -21,7 +21,7 @@ from actors.raft.apply.loading import Loading
 from actors.raft.apply_loop import TIMER_SLACK_S
 from actors.raft.core.messages import AppliedUpTo, AwaitChange, RaftContinue, Read
 from actors.raft.parts import RaftParts
-from actors.raft.restoring import NOT_RESTORED
+from actors.raft.store.restoring import NOT_RESTORED
 from actors.raft.turn import NEWS_S, answer_local
 from actors.runtime.actor import Sender
 from transport.protocol import LOCAL, LimitedRequest, Request

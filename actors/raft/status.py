@@ -10,8 +10,6 @@ A *dispute* is a difference between the servers' stores that no majority could s
 equal stores. A store that was outvoted is in *quarantine*, and its files are kept as *evidence* (apply/comparison.py).
 """
 
-from __future__ import annotations
-
 import os
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
@@ -19,8 +17,8 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec import Struct, to_builtins
 from msgspec.structs import asdict, replace
 
-from actors.progress import Progress, ProgressTracker, WorkDone
 from actors.raft.core.messages import RaftView, ServerView
+from actors.shared.progress import Progress, ProgressTracker, WorkDone
 from storage.kv.messages.keys import prefix_span
 from transport.telemetry.logs import logger
 from transport.wire import message
@@ -35,7 +33,7 @@ if TYPE_CHECKING:
     from actors.raft.disk import Disk
     from actors.raft.parts import RaftParts
     from storage.kv.state.keyspace import Keyspace
-    from storage.quota import Quota
+    from storage.usage.quota import Quota
 
 BEHIND_MAX_S: Final = 5.0
 """A server has caught up if it has applied all that was committed this long ago. Its own commit index cannot tell,

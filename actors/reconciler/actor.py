@@ -21,10 +21,16 @@ import logging
 from contextlib import suppress
 from typing import Any
 
-from actors.events.messages import ConfigurationDecision
 from actors.gossip.messages import MemberChanged, MembersRequest, MemberStops, MembersView
 from actors.raft.core.messages import Configure, LeaderChanged, ProbeDisks, RaftView, SetSeal, ViewRequest, WhoLeads
-from actors.reconciler.messages import ReadinessRequest, ReconcilerStatusRequest, RemoveServer, StopNotice, WhoStops
+from actors.reconciler.messages import (
+    ConfigurationDecision,
+    ReadinessRequest,
+    ReconcilerStatusRequest,
+    RemoveServer,
+    StopNotice,
+    WhoStops,
+)
 from actors.reconciler.plan import Decision, MembershipPolicy, Planner
 from actors.reconciler.readiness import Readiness
 from actors.reconciler.stop_plan import StopNotices

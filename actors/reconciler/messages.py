@@ -1,4 +1,4 @@
-"""The messages that the reconciler handles.
+"""The messages that the reconciler handles and sends.
 
 The reconciler is the actor that keeps Raft's list of servers in line with gossip's members, while its server leads. On
 every server, it also remembers which members have announced a stop.
@@ -46,3 +46,18 @@ class WhoStops(Struct, frozen=True):
     """Asks which of these members are stopping; answered with `Json` [server id]."""
 
     members: list[GossipMember]
+
+
+@message("reconciler.decided")
+class ConfigurationDecision(Struct, frozen=True):
+    """Tells of a change of the Raft configuration that was made, or that is due and was refused.
+
+    what: `add_standby`, `promote`, `demote`, `remove` or `update` for a change that was made, or else `refused`.
+    id, name, address: those of the server that the change concerns.
+    """
+
+    what: str
+    id: str
+    name: str
+    address: str
+    reason: str

@@ -17,7 +17,7 @@ too.
    So if two servers stop, at least one of them learns of the other, whatever the timing. Therefore the last server that
    exits in this way leaves a majority behind.
 7. Otherwise, the quorum ends with this server. The server asks the leader for the final backup
-   (actors/backups/final.py). It stays until that backup is stored, or until too few voters are left to make it. If
+   (actors/edge/backups/final.py). It stays until that backup is stored, or until too few voters are left to make it. If
    there is no quorum, the server ships what it has applied.
 
 This is a pure core. `Handover` decides steps 1 to 5, and `FinalBackupPlan` decides steps 6 and 7. Both are asked again

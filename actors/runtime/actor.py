@@ -17,8 +17,6 @@ of an ask. `Asks` matches answers to the asks that wait for them. `life` is alwa
 does the work behind a context.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, ClassVar
 

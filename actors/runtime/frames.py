@@ -9,8 +9,6 @@ A *tell* is a message that expects no answer, and has the number 0. An *ask* is 
 That number differs for each ask, which is why it is not part of the head.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Final
 

@@ -8,8 +8,6 @@ For example, a job prepares a transaction on the event loop, yields the call tha
 The next job begins only after that.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Generator

@@ -9,8 +9,6 @@ No code is blamed for a stall during which the process has had too little proces
 that stall lasts for HANGS_S.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 import traceback

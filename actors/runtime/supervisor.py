@@ -23,8 +23,6 @@ A child's `ActorCell` (system.py) holds its state and its mailbox across restart
 *incarnation*, and they are numbered from 1. To *escalate* is to give up, and to tell the supervisor's owner so.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

@@ -16,8 +16,6 @@ A message that cannot be delivered or handled is *buried*, which means that it i
 The system also kills actors for operators, tells watchers of an actor's death, and supplies the console's views.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

@@ -6,8 +6,6 @@
 `ContainerWatch` looks at both every few seconds. It also keeps the latest figures of the memory, for `status`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

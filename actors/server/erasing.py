@@ -9,8 +9,6 @@ The orderly stop has found out where that copy is, and says so with a `Replaceme
   first tries the restore that its next start would need, and erases its data only if that works.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import TYPE_CHECKING
@@ -43,7 +41,7 @@ class Replacement:
 
 async def erase_if_safe(data_dir: DataDir, config: NodeConfig, replacement: Replacement | None) -> None:
     """Make the data directory that of a new server, or log why it stays."""
-    from actors.backups.lease_io import FILE_NAME as WATCHED
+    from actors.edge.backups.lease_io import FILE_NAME as WATCHED
 
     # `begin_anew` replaces the databases by empty ones, under a new server id. It runs in the disk's thread, and
     # `exception()` blocks until it has ended. That delays no actor, because all of them have stopped.
@@ -77,8 +75,8 @@ async def _why_keep(config: NodeConfig, replacement: Replacement | None) -> str:
 
 async def _rehearse(config: NodeConfig, state: tuple[str, int]) -> str:
     """Why the target would not restore this cluster id up to this revision, or ""."""
-    from actors.backups.restorable import why_not_restorable
-    from actors.backups.spool import scratch_in
+    from actors.edge.backups.restorable import why_not_restorable
+    from actors.edge.backups.spool import scratch_in
     from storage.backup.encrypted_target import EncryptedTarget, refuse_plain
     from storage.backup.target import in_thread, open_target
 

@@ -4,8 +4,6 @@ Debian and Ubuntu write a host's own name into /etc/hosts as 127.0.1.1. The serv
 one machine may use such a name on purpose.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Iterator, Mapping
 

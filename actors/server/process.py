@@ -9,8 +9,6 @@ This file has three parts:
 3. `_Standalone` is the subclass for the command `start`. Despite its name, the function `run` here serves that command.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import signal
@@ -22,11 +20,11 @@ from logging import INFO
 from shlex import quote
 
 from actors.config import CONSOLE_PORTS, HISTORY_SIZE_DEFAULT, HTTP_PORT_OFFSET, NodeConfig
-from actors.exposure import PortAccess, is_closed, port_access, unprotected
-from actors.gateway.operations.log_tap import json_line
-from actors.identity import Identity
+from actors.edge.gateway.operations.log_tap import json_line
 from actors.server.node import EXIT_OK, Node, StoppedEarlyError
 from actors.server.systemd import Systemd
+from actors.shared.exposure import PortAccess, is_closed, port_access, unprotected
+from actors.shared.identity import Identity
 from transport.address import PORT_MAX, Address, format_address, parse_address
 from transport.links.port import why_not_free
 from transport.system.open_files import raise_open_files

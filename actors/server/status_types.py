@@ -1,7 +1,5 @@
 """What a program learns about its `Node` and the cluster: `node.status()` and `node.members()`."""
 
-from __future__ import annotations
-
 from msgspec import Struct, field
 
 from transport.util.public import public

@@ -5,8 +5,6 @@ server is *ready* once all its health checks have passed. It stays ready for sys
 only change the line in `systemctl status`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

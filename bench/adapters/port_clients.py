@@ -20,8 +20,8 @@ from h2.events import DataReceived, ResponseReceived, TrailersReceived
 from hyperframe.frame import PingFrame
 from msgspec import json
 
-from actors.etcd.grpc.schema import messages_of
-from actors.etcd.methods import METHODS
+from actors.web.etcd.grpc.schema import messages_of
+from actors.web.etcd.methods import METHODS
 from bench.adapters.secured_server import SecuredServer, token_of
 from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages import protocol as kv

@@ -7,8 +7,6 @@ An encrypted file begins with the fingerprint of its key. When a key is replaced
 that only the new one opens, so the latest key is enough for older backups too.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import suppress

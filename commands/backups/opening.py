@@ -8,8 +8,6 @@
 Callers read a backup several times, so whatever cannot be rewound is first copied to a temporary file.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import tempfile

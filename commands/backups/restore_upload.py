@@ -11,8 +11,6 @@ saves the restored state. An atomic restore leaves a gap in the target's log, so
 servers have made a new whole backup, a *base*.
 """
 
-from __future__ import annotations
-
 import shlex
 import time
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Writing a file completely or not at all."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ An instance's *prefix* is the start of all its keys, such as `replicated/desk/ac
 percent-encoded, whereas the option takes them as they are. So `desk/a/b` means the prefix `replicated/desk/a%2Fb/`.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterable
 from difflib import get_close_matches

@@ -13,8 +13,6 @@ print it with `say_lines`.
 The last section handles a stdout that cannot be written, such as a closed pipe or a full disk.
 """
 
-from __future__ import annotations
-
 import codecs
 import io
 import json

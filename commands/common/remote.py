@@ -10,8 +10,6 @@ QUORATE_CLIENT_ONLY says that no server runs on this host, so the default addres
 Clients and asyncio are imported where they are used, because imports take most of the time of a short command.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from functools import wraps

@@ -10,8 +10,6 @@ commit therefore checks that no other writer has come, by two conditions:
 If a condition fails, the importer writes the remaining rows in the ordinary way.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from commands.exports.import_client import ImportClient, range_of

@@ -13,8 +13,6 @@ Several queries skip through the sorted keys. "0" is the character after "/", so
 "0" gives the first key beyond that prefix. For example, "replicated0" ends the keys of all classes.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from itertools import islice, starmap

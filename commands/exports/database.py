@@ -26,8 +26,6 @@ A `KeyPath` is a store's key taken apart. It has the class's `name`, the `instan
 None for a plain field. Its `state` is set for a job that is not ready, as in "delayed", and for a job's error.
 """
 
-from __future__ import annotations
-
 import re
 import sqlite3
 from collections.abc import Callable, Iterable, Iterator

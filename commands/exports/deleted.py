@@ -13,8 +13,6 @@ after each gap in the log. `apply` gets each *frame*, which holds the net change
 was created and deleted within one frame therefore never shows a value.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from collections.abc import Iterator

@@ -3,15 +3,13 @@
 A row is a key with its value. A *deadline* is the time at which a key expires, in milliseconds since 1970, or 0.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any, Final
 
 from tenacity import retry, retry_if_exception_type, wait_fixed
 
-from actors.gateway.admission.permissions import missing_right
+from actors.edge.gateway.admission.permissions import missing_right
 from quorate.errors import Compacted
 from quorate.replicated.calls.links import decoded
 from storage.kv.messages.commit_protocol import (

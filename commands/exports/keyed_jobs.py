@@ -12,8 +12,6 @@ waiting job and its claimed job are (storage/kv/messages/job_keys.py). For the q
 An export has no locators, because the store writes them again as it takes the jobs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from commands.exports.checked_file import CheckedFile

@@ -6,8 +6,6 @@ which are digests of how Pydantic validates it. shape_reader.py refuses a value 
 digests, and otherwise just warns.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from collections.abc import Callable

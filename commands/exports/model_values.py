@@ -8,8 +8,6 @@ The two `check_own_…` functions are stricter. They take only what a model itse
 shape_reader.py. In all functions, `limits` has a field's constraints as texts, such as {"ge": "0"}.
 """
 
-from __future__ import annotations
-
 import operator
 import re
 from collections.abc import Callable, Collection, Mapping

@@ -9,8 +9,6 @@ may come next. For `ab?c` after the text "a", it has the rests `bc` and `c`. Eac
 next, and the text matches if the last state has the empty rest.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from contextlib import suppress

@@ -11,8 +11,6 @@ A `ShapeReader` (shape_reader.py) reads a row by one shape. The *coercions* are 
 more than its shape says. This file also repairs the Decimals that an edit has written without quotes.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Set
 from functools import cached_property

@@ -32,8 +32,6 @@ notes prove that the class would not. This is what a reader demands of a value:
 So for `age: int` in a model, a strict reader refuses "7", while a lenient one takes "7" and refuses "seven".
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection, Set
 from contextlib import suppress

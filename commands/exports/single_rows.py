@@ -1,7 +1,5 @@
 """Helps `kv` with the rows of replicated classes: it finds the stored key of row 7, and checks a new value."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from commands.exports.row_check import FieldCheck, RowCheck

@@ -8,8 +8,6 @@ it reads ranges through etcd's API (`_pages_of_ranges`). `SourceCluster` tries t
 client's error, which is why the failures here are raised as NotFound.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Iterable, Iterator
 from itertools import chain

@@ -9,8 +9,6 @@ known default, a "number" that stays text, and a "time" or a "duration" that doe
 converted twice, first in the *survey* that finds the columns (database.py), and then to be written.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Hashable, Iterable, Mapping

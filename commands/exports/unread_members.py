@@ -15,8 +15,6 @@ about *places*, which are ROW for the whole value, or the stored name of a recor
 In the methods, `form` is `dict` for a JSON object and `list` for an array.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Container, Set
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The command `move`: its options, its signals and its report.  The work is in mover.py."""
 
-from __future__ import annotations
-
 import os
 import signal
 from pathlib import Path

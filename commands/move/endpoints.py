@@ -4,8 +4,6 @@ A request is sent again when its outcome is unknown, so it has to be one that ma
 requests at a time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 import time

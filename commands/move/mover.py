@@ -9,8 +9,6 @@ Meanwhile, `MoveSource` keeps all keys of the source in memory by a watch, and `
 The key `MARKER` is in the target for as long as the move is unfinished.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import time

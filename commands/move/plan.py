@@ -5,8 +5,6 @@
 - `differences` compares the finished copy with its source.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import pairwise

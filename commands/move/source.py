@@ -1,7 +1,5 @@
 """The cluster that is copied: its keys in memory, kept up to date by a watch.  Nothing is written to it."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing
 

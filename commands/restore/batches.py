@@ -24,8 +24,6 @@ counters that must be raised further, because writes after the backup may be los
 Throughout, `wanted` is the backup, and `present` is the copy of the store, which is in a backup's format too.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator

@@ -12,8 +12,6 @@ its backup *target*, a folder or a bucket. Otherwise a restore from that target 
 is the file at a target that names the cluster which backs up to it, and we call that cluster the *owner*.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import closing
 from pathlib import Path

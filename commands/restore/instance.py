@@ -17,8 +17,6 @@ version of its fields and indexes for each of its releases. The keys that hold t
 `Registry` is their decoded form.
 """
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import Collection, Iterable, Iterator

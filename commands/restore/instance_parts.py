@@ -6,8 +6,6 @@ for a whole range of keys, and the store deletes the keys of that range which th
 as soon as it is due, and a later part's range would delete it there.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator
 from contextlib import closing

@@ -9,14 +9,12 @@ begins a new *epoch*, which means that it goes on far above every revision that 
 *large delete* is one that the servers carry out in many steps, and the commit has to wait for its end.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from contextlib import closing
 from typing import BinaryIO, Final
 
-from actors.app import STORE
+from actors.shared.app import STORE
 from commands.backups.moment import CLOCK_SKEW_S
 from commands.backups.restore_upload import ClusterConnection, current_status
 from commands.common.printing import say

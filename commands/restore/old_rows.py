@@ -24,8 +24,6 @@ A `Place` is a field of the class or of a record, as one version sees it. `paire
 `ShapePredicates(shape, path)` offers tests of a stored row, such as whether it `lacks_field` or `has_content` there.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import partial

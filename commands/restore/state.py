@@ -4,8 +4,6 @@ The backup holds a snapshot, which is uploaded in parts and then replaces the wh
 state, or --replace. For another cluster's backup, --replace also needs --force.
 """
 
-from __future__ import annotations
-
 from contextlib import closing
 from typing import BinaryIO
 

@@ -32,8 +32,6 @@ Three helpers come from transport/system/. `Descendants` finds all processes bel
 log from a thread, so that a stuck reader of stderr cannot hold up a stop.
 """
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

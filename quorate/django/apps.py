@@ -8,8 +8,6 @@ The workers start at the first request. Any earlier moment would also start them
 in a parent process that only forks the web server's processes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import sys

@@ -19,8 +19,6 @@ A channel never skips a message, and a slow consumer delays no other channel. So
 Several channels often lag over the same operations, so the second thread keeps those that it has decoded (`_History`).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict, deque
 from collections.abc import Iterator

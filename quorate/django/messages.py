@@ -4,8 +4,6 @@ A message is plain msgpack if that fits into the store. But msgpack takes nine b
 three. So a larger message has its floats as text, and is compressed.
 """
 
-from __future__ import annotations
-
 import zlib
 from typing import Any, Final
 

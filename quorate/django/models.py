@@ -1,7 +1,5 @@
 """The SQL table of the outbox (outbox.py)."""
 
-from __future__ import annotations
-
 from django.db import models
 
 

@@ -13,8 +13,6 @@ A task's id is a random *token* and the name of its queue. In this file, a `task
 is a `TaskRow`, which is the form for the store.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import suppress

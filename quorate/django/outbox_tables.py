@@ -7,8 +7,6 @@ With django-tenants, a connection looks into its tenant's schema first, and then
 tenants, so all tasks have to go into the one table of the public schema.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from django.apps import apps

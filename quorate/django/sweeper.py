@@ -11,8 +11,6 @@ In a project's tests, nothing is left to timing: `start` waits for the first rou
 waits for the threads.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from logging import DEBUG, WARNING
 from queue import SimpleQueue

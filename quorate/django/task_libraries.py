@@ -4,8 +4,6 @@ Both read the setting TASKS, and each has its own classes, signals and exception
 Django 6 unless the project has.
 """
 
-from __future__ import annotations
-
 import sys
 from functools import cache
 from importlib import import_module

@@ -17,8 +17,6 @@ A project may use both libraries at once. So a task's errors, results and signal
 the task, which `library_of` returns.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

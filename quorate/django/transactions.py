@@ -4,8 +4,6 @@ Django does not say which database a task belongs to. If 'default' has an open t
 Otherwise it joins the only open transaction, and is refused if there are several.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.db import DEFAULT_DB_ALIAS, connections

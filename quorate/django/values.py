@@ -4,8 +4,6 @@ What arrives is equal to what was sent, except that a tuple becomes a list. A su
 member of `TextChoices`, arrives as an equal value of its base class.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from datetime import UTC, datetime, timedelta
 from typing import Final

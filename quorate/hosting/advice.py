@@ -5,8 +5,6 @@ that another server or another user is in the way. So `advise` adds which proces
 that the server cannot open.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator
@@ -18,7 +16,7 @@ import click
 from attrs import asdict
 
 from actors.config import NodeConfig
-from actors.http.port import HttpError
+from actors.web.http.port import HttpError
 from quorate.settings.server_options import SERVER
 from storage.disk.data_dir import LOCK_FILE
 from storage.disk.raft_db import FILE_NAME as RAFT_DB

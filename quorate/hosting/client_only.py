@@ -8,8 +8,6 @@ to return the seconds that it should sleep, and here there are none.
 write to a new, empty store. `refuse_new_relative_folder` is for one that starts in another folder than its data.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 from collections.abc import Iterator

@@ -12,8 +12,6 @@ holds SERVING once it answers, and READY while it is healthy. A guest keeps no t
 changes nothing for it.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import time

@@ -7,8 +7,6 @@ has the old key. The application reads the new key from there too, so it works f
 reads the key file again. A key that `can_serve` is the cluster's key, as opposed to a client's key.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from quorate.hosting.folder import ACCEPTED, Folder

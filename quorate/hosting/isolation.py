@@ -13,8 +13,6 @@ to learn when a test or a class begins, although neither runner can be told of t
 - For classes, we wrap `unittest.TestCase.setUpClass`, which Django's classes call before `setUpTestData`.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from functools import cache, wraps

@@ -9,8 +9,6 @@ gunicorn and uvicorn do. Under any other manager, the server stops when the mana
 has failed only because the cluster was being restored from its backups should be replaced instead.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import signal

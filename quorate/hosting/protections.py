@@ -13,8 +13,6 @@ ignored if both differ, as they do in a copy.
 PROTECTIONS maps the name of each protection to its field of `NodeConfig`, and `config.protections` names those in use.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Collection, Iterable

@@ -8,8 +8,6 @@ would load Quorate into every run of pytest, and have pytest rewrite all of its 
 store as that class's data. So the first test of a class calls it twice, before and after that set-up.
 """
 
-from __future__ import annotations
-
 import sys
 from traceback import walk_stack
 from typing import Final, Protocol

@@ -9,14 +9,12 @@ server tried to take the target over: `is_returning` if it would lead to a resto
 `owner_version` changes whenever somebody writes the lease.
 """
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from math import inf
 from typing import Final, Literal
 
-from actors.backups.lease_messages import DryRun, DryRunRequest, OwnershipStatusRequest
+from actors.edge.backups.lease_messages import DryRun, DryRunRequest, OwnershipStatusRequest
 from actors.runtime.actor import AskError
 from actors.server.node import Node
 

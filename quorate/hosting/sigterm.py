@@ -8,8 +8,6 @@ two cases in which we set a handler, which then lets the signal end the program 
   no handler for. So there the handler first stops the server (`call_at_sigterm`).
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,7 +1,5 @@
 """What the backend of a cluster (backends.py) and the backend in memory (memory_backend.py) have in common."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial

@@ -16,8 +16,6 @@ The context variable `BLOCK` has the open `with Bookmark():` block, or None. Tha
 `transaction` block, which is what `block_at_bookmark` serves.
 """
 
-from __future__ import annotations
-
 from asyncio import wrap_future
 from collections.abc import Iterator
 from contextlib import contextmanager

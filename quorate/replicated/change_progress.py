@@ -16,8 +16,6 @@ A change without a name keeps all this in memory, and needs neither step 2 nor t
     .../CHANGE/DIGEST                                 an exclusion; we call their common prefix the *folder*
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from hashlib import sha256
 from itertools import islice

@@ -16,8 +16,6 @@ A change without a name stores no checkpoint. If the function inserts rows that 
 Like any method, a step may run several times. So it does not keep the new checkpoint, but returns it.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable
 from enum import Enum, auto

@@ -16,8 +16,6 @@ Throughout, `local_names` has the variables around the class statement. An annot
 NameError, and classes.py then tries again when the class is first used.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any, ClassVar, get_args, get_origin, get_type_hints
 

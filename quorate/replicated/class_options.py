@@ -13,8 +13,6 @@ in its rows, which are dataclasses or the like. classes.py uses this file in two
    compared with the stored data before the first call.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from functools import cache, partial
 from typing import Any

@@ -9,8 +9,6 @@ and `_DeleteInstance` sends them, from a thread or from a task. Each command car
 and claim (calls/guards.py). A cluster at level 11 refuses that, so there we ask for the guards before each command.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextvars import copy_context

@@ -9,8 +9,6 @@ a round trip for each large instance. So it also splits the rest of the range wh
 and searches all parts with one fetch.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from itertools import islice, pairwise

@@ -11,8 +11,6 @@ The same goes for a call inside a *block*, which is the body of `with transactio
 the call in a helper that knows nothing of the block, and so the result is `detached` from the block's rows.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from copy import deepcopy
 from functools import lru_cache

@@ -4,8 +4,6 @@ It runs each call twice on a store in this process, so that a method which canno
 at its first conflict in production.
 """
 
-from __future__ import annotations
-
 from asyncio import get_running_loop, sleep
 from collections.abc import Callable
 from contextlib import suppress

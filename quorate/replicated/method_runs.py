@@ -14,8 +14,6 @@ If `book` calls `self.notify()`, that starts no transaction, but goes through `r
 slow for every nested call. So `_may_catch` looks at the callers' bytecode for a `try` or a `with` around the call.
 """
 
-from __future__ import annotations
-
 import dis
 import inspect
 import sys

@@ -23,8 +23,6 @@ A write is recorded in two ways, because the loop's body and its wait for an ans
   the next such task inherits that.
 """
 
-from __future__ import annotations
-
 from contextvars import ContextVar
 from typing import Final
 from weakref import ref

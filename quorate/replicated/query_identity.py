@@ -5,8 +5,6 @@ same singleton or job, if any. So `desk.free.watch(["A7"])` equals another such 
 `desk.row.watch(1)` does not equal `desk.row.watch(True)`, because the query could tell those arguments apart.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Iterator
 from contextvars import copy_context
 from datetime import date, timedelta, tzinfo

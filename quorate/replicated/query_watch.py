@@ -6,8 +6,6 @@ answer, from its own run or from that of an equal query. `_ResultFilter` decides
 loop.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import AsyncIterator, Callable, Hashable, Iterator
 from contextlib import closing

@@ -16,8 +16,6 @@ working set that it shares with no other call. Only a *long call* has both, whic
 its batch. So a report's first run raises `NeedsThread` at once, and the backend runs it again as a long call.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Final, cast

@@ -8,8 +8,6 @@ method_runs.py puts the same `Savepoint` around a command that another command c
 exception.
 """
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any
 
@@ -21,7 +19,8 @@ if TYPE_CHECKING:
     from quorate.replicated.tables.rows import Rows, SavedState
 
 
-def savepoint(state: Replicated, /) -> AbstractContextManager[None, None]:
+# The quotes keep `inspect.signature` from looking for a class that this module cannot import.
+def savepoint(state: "Replicated", /) -> AbstractContextManager[None, None]:  # noqa: UP037
     """Undo the changes of a block if the block raises an exception.
 
         class Stock(Replicated, name="stock"):

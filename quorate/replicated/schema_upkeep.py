@@ -17,8 +17,6 @@ A method *joins* another object by calling it within its own transaction, as in 
 call never reaches the other object's backend, so the caller's upkeep takes these steps for the joined object too.
 """
 
-from __future__ import annotations
-
 import sys
 from asyncio import wrap_future
 from collections.abc import Collection, Mapping

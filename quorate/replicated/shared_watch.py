@@ -19,8 +19,6 @@ query_identity.py says which queries are equal. Tasks share runs only within one
 Threads may race here, since only the choice of who makes a run has a lock. The worst outcome is one more run.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from abc import ABC, abstractmethod

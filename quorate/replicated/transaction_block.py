@@ -12,8 +12,6 @@ Unlike a method, a block does not have its thread to itself until it ends: it ma
 hand `tx` to another thread. So `_BlockRows` checks at each use that the caller is still inside the block.
 """
 
-from __future__ import annotations
-
 import inspect
 import os
 import sys

@@ -10,8 +10,6 @@ their peers if QUORATE_ADDRESS is not set.
 returns None if the variable has no value.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 

@@ -4,15 +4,13 @@ With JSON every line is an object, so that a program can read them all. That inc
 uncaught exceptions and Python's warnings. A program that runs a `Node` does not use this, and sets up logging itself.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 import threading
 from types import TracebackType
 from typing import Final
 
-from actors.gateway.operations.log_tap import NUMBERS, ROOT, json_line
+from actors.edge.gateway.operations.log_tap import NUMBERS, ROOT, json_line
 from transport.system.log_time import log_time
 from transport.system.spool import STDERR, STDOUT, spool_streams
 from transport.telemetry.logs import ForeignRules, StderrHandler, logger

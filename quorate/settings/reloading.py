@@ -1,7 +1,5 @@
 """What a running server does with settings that it has read again.  Only the log level changes without a restart."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from pathlib import Path
@@ -10,7 +8,7 @@ import click
 from attrs import asdict
 
 from actors.config import NodeConfig
-from actors.gateway.operations.log_tap import NUMBERS, ROOT, level_override
+from actors.edge.gateway.operations.log_tap import NUMBERS, ROOT, level_override
 from quorate.settings.server_options import SERVER
 from storage.backup.location import anchored
 from transport.errors import QuorateError

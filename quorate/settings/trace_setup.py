@@ -5,8 +5,6 @@ therefore only warns, and runs without traces. The variables may contain secrets
 malformed, so we check the headers and the endpoint first. A program with a `Node` sets up tracing itself.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable, Iterator

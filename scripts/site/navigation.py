@@ -3,8 +3,6 @@
 Sphinx warns of a page that is in no navigation, so a page that the contents lack fails the build.
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
 import shutil

@@ -4,8 +4,6 @@ A link such as `../examples/counter.py` works in the repository as it is.  In th
 so the site needs no repository on the network.  A link to a missing file is left to Sphinx, which fails the build.
 """
 
-from __future__ import annotations
-
 from html import escape
 from pathlib import Path
 from typing import TYPE_CHECKING, Final

@@ -11,8 +11,6 @@ leave a doubt about which credentials or which service is meant, we raise OSErro
 `free_text` keeps a # that may be part of a secret. `spelling.variable` applies either, and gives None for no value.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from datetime import timedelta

@@ -21,8 +21,6 @@ more of the digest, and so still knows the file.
 A target that refuses deletes grows without end, so `recent_entries` lists only the end of a long series.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Iterable, Sequence

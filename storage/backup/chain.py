@@ -34,8 +34,6 @@ This module does no I/O, and knows a state only by its cluster and its revision.
 The functions after `Walk` choose the bases for a time, and the range of segments to read.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from math import ceil, inf

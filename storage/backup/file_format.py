@@ -32,8 +32,6 @@ The number in the magic is not a version, but names one of four variants:
    the frame, so damage is found before anything is unpacked.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from hashlib import sha256
 from struct import Struct

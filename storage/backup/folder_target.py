@@ -19,8 +19,6 @@ Methods such as `_read` and `_put` implement `Target`. They block, and run in it
 caller has stopped waiting. `call.step()` does so too, and also reports progress, which keeps the caller waiting.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import secrets

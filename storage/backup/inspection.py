@@ -9,8 +9,6 @@ A backup is *good* if it was read with a quorum, from a copy that was not in dou
 backup key is *lost* if the present key does not lead to it, so that its files cannot be read.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from contextlib import aclosing
 

@@ -13,8 +13,6 @@ and may have stored backups there. So a URL is parsed twice: *normalized*, witho
 `spelling` has the rules for such additions, which all settings share.
 """
 
-from __future__ import annotations
-
 import re
 from importlib.util import find_spec
 from pathlib import Path

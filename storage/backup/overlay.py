@@ -11,8 +11,6 @@ A *sweep* is a large delete that was still in progress at a cluster's last frame
 the keys that it would have removed.
 """
 
-from __future__ import annotations
-
 import heapq
 import os
 from bisect import bisect_left

@@ -13,8 +13,6 @@ as missing before a new listing shows the same.
 5. The result is a `ReplayedBackup`, whose `read` merges the base and the changes. `replayed` also writes it to a file.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Sequence

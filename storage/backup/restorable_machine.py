@@ -16,8 +16,6 @@ are, so no command from before the restore is applied a second time.
 The first byte of a command is its *envelope*: RESTORE for a step of a restore, and RAW or SESSION for a client's write.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from itertools import chain, zip_longest

@@ -16,8 +16,6 @@ upload, and checks the order of the steps. The draft is each server's own. A sna
 draft is built again from them after the snapshot is loaded.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from sys import maxsize
 from typing import Final

@@ -16,8 +16,6 @@ to it from the base before, because every moment can then still be restored. `pr
 with parts that the caller has to read before it asks again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import groupby, pairwise
 from typing import Final

@@ -17,8 +17,6 @@ Each CRC covers only its own block, so `merge` can join blocks without changing 
 parts to read, since a merged part and the parts within it exist side by side for a while.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from struct import Struct

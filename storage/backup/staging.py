@@ -12,8 +12,6 @@ mean, so it serves both the key-value store and a program's own state machine. T
 3. An upload that gets no part and no `BuildUpload` for IDLE_MS of the log's time is dropped.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain
 from typing import Annotated, Final, Literal, TypeAlias

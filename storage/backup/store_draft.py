@@ -23,8 +23,6 @@ indexes are ready at the commit, except any that a client has defined since the 
 all built after the commit.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from functools import partial

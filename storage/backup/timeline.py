@@ -10,8 +10,6 @@ notes a `Gap`, and goes on from the first state that is known after it. That is 
 the founders of a new cluster have restored, which their *takeover* frame names.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from math import inf

@@ -8,8 +8,6 @@ The check can change the files, because it opens them as a server does. If a cra
 that log is merged into its database. A database whose write-ahead log is damaged stays unchanged.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path

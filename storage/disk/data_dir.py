@@ -17,8 +17,6 @@ An open `DataDir` also owns both databases and the thread that commits to them, 
 persistence actor. `locked` only holds the lock, for commands that work on the files of a stopped server.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 from collections.abc import Callable, Iterator

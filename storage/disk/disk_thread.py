@@ -11,8 +11,6 @@ lets the loop commit a write of Raft's log by itself if all of these hold:
 The module also registers hooks that keep a forked child from hanging on its parent's thread.
 """
 
-from __future__ import annotations
-
 import os
 import queue
 import threading

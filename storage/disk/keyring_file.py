@@ -7,8 +7,6 @@ keeps the ring beside its databases instead. The file is replaced as a whole, an
 Other actors send `KeyringWrite` to the persistence actor, which answers `KeyringWritten` once the ring is on the disk.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

@@ -8,8 +8,6 @@ server.
 `load` reads the log, and stops at the first damage. `scan` is slower, and reports all damage.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator, Sequence
 from contextlib import closing

@@ -20,8 +20,6 @@ to *fold* it is to copy it into the database. And `commit_index`, `committed` an
 of an entry, whereas every other commit is that of a transaction.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial

@@ -12,8 +12,6 @@ An *ask* is a message whose sender waits for the answer. In `@message`, `retry=F
 delivered again after its handler has crashed, and `owed` that even a full mailbox accepts it.
 """
 
-from __future__ import annotations
-
 from msgspec import Struct, field
 from msgspec.structs import replace
 

@@ -19,8 +19,6 @@ The copies are folders in the data directory. `back_up` makes such a copy, and h
 The module also moves a server that has no log to another cluster (`move_empty_server`).
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import time

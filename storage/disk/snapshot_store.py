@@ -15,8 +15,6 @@ A transaction changes a copy of `SnapshotSet`. The caller passes that copy to `a
 so a transaction that is rolled back leaves no trace here.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path

@@ -10,8 +10,6 @@ it in force changes only the row in `snapshot`. The chunks of a series that the 
 They are deleted a few at a time, because deleting a large snapshot at once would block the server.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing

@@ -30,8 +30,6 @@ repeats. So frames with other salts are left over from before. Each frame's chec
 it.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import struct

@@ -15,8 +15,6 @@ later revision, which is called its *floor*. Only *tombstones* remain of those b
 they have removed, by which a server can still tell that a watch has missed nothing. The snapshot's footer has both.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 from struct import Struct

@@ -14,8 +14,6 @@ cover the owner's. If the store knows no owner, the lease's id decides (`owner_p
    client can have two thirds of all leases, and the rest is left for others.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from hashlib import blake2b
 from typing import Final

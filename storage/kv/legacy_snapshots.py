@@ -18,8 +18,6 @@ A writer is no generator. It takes hold of the state at once, and returns an ite
 piece by piece, while the store goes on changing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import chain
 from struct import Struct

@@ -5,8 +5,6 @@ copied several times while a server writes or loads them. Where a frame ends fol
 replicas compare these bytes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Final
 

@@ -6,8 +6,6 @@ A later format does not replace an earlier one from QKV5 on. A store uses the si
 today's servers write QKV5 if they have no deadlines, indexes or compressed pages (`choose_magic`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from struct import Struct
 from typing import Final, NamedTuple

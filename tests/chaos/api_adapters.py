@@ -20,7 +20,7 @@ from http.client import HTTPConnection, HTTPException
 from typing import Any, Literal
 from urllib.parse import quote
 
-from actors.etcd.errors import NO_LEADER, STOPPED, TOO_MANY_REQUESTS
+from actors.web.etcd.errors import NO_LEADER, STOPPED, TOO_MANY_REQUESTS
 from quorate.client import Client
 from quorate.internals import propose_own_blocking, read_from_local_server_blocking
 from quorate.sync_client import SyncClient

@@ -15,11 +15,11 @@ from aiohttp import ClientError
 from grpclib.client import StreamStreamMethod
 from grpclib.exceptions import GRPCError, StreamTerminatedError
 
-from actors.etcd.grpc.schema import messages_of
-from actors.etcd.store_client import LongRange
-from actors.gateway.admission.budget import ClientMemoryBudget, MemoryPool
-from actors.gateway.admission.pacing import DecodeThrottle
-from actors.gateway.data.requests import GatewayCore
+from actors.edge.gateway.admission.budget import ClientMemoryBudget, MemoryPool
+from actors.edge.gateway.admission.pacing import DecodeThrottle
+from actors.edge.gateway.data.requests import GatewayCore
+from actors.web.etcd.grpc.schema import messages_of
+from actors.web.etcd.store_client import LongRange
 from storage.kv import lease_rights
 from storage.kv.messages.protocol import encode
 from tests.support.api_adapters import (
@@ -376,7 +376,7 @@ async def a_write_that_is_under_way_ends_in_doubt(server, connect):
     await writer.put("till", b"1")
     arrived = asyncio.Event()
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("actors.gateway.data.requests.GatewayCore.request", lambda *_: arrived.set())
+        patch.setattr("actors.edge.gateway.data.requests.GatewayCore.request", lambda *_: arrived.set())
         waiting = asyncio.create_task(writer.put("till", b"2"))
         await arrived.wait()
 
@@ -395,8 +395,8 @@ async def one_client_cannot_take_the_last_watches(server, connect):
     """The limit is 16 here, which leaves two slots to spare."""
     greedy, other = await connect("greedy"), await connect("other")
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("actors.http.api.STREAMS_MAX", 16)
-        patch.setattr("actors.etcd.watch.WATCHERS_MAX", 16)
+        patch.setattr("actors.web.http.api.STREAMS_MAX", 16)
+        patch.setattr("actors.web.etcd.watch.WATCHERS_MAX", 16)
         for _ in range(16):
             await opened(server, greedy.watch("till"))
 
@@ -455,8 +455,10 @@ async def a_stalled_reader_keeps_to_its_share_and_is_dropped(server, connect):
     watch = await opened(server, other.watch("till"))
     with pytest.MonkeyPatch.context() as patch:
         lines = []
-        patch.setattr("actors.gateway.admission.memory.log.warning", lambda text, *values: lines.append(text % values))
-        patch.setattr("actors.gateway.admission.memory.STALL_CHECK_S", 0.05)
+        patch.setattr(
+            "actors.edge.gateway.admission.memory.log.warning", lambda text, *values: lines.append(text % values)
+        )
+        patch.setattr("actors.edge.gateway.admission.memory.STALL_CHECK_S", 0.05)
         patch.setattr("transport.liveness.CROWDED_STALL_S", DEADLINE_S)
         for _ in range(2):
             await stalled.list_without_reading("big/")
@@ -481,7 +483,7 @@ async def a_watch_that_waits_for_room_goes_on(server, connect):
         await server.kv.put(f"big/{number}", b"\1" * 1_000_000)
     watch = await opened(server, watcher.watch("till"))
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("actors.gateway.admission.memory.STALL_CHECK_S", 0.05)
+        patch.setattr("actors.edge.gateway.admission.memory.STALL_CHECK_S", 0.05)
         patch.setattr("transport.liveness.CROWDED_STALL_S", DEADLINE_S)
         for _ in range(2):
             await stalled.list_without_reading("big/")
@@ -511,7 +513,7 @@ async def a_long_range_comes_in_parts_at_one_revision(server, connect):
 
     with pytest.MonkeyPatch.context() as patch:
         for name in ("HEAD_BYTES", "RANGE_BYTES_MAX"):
-            patch.setattr(f"actors.etcd.store_client.{name}", 1)
+            patch.setattr(f"actors.web.etcd.store_client.{name}", 1)
         for limit in (1_000, 2_000, 2_100, 0):
             if not limit:
                 await client.put("till", b"1")  # so that this read has a view of its own
@@ -543,8 +545,8 @@ async def a_long_sorted_range_needs_room_only_for_its_keys(server, connect):
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("storage.kv.etcd.etcd_commands.LIST_LIMIT_MAX", 7)
-        patch.setattr("actors.etcd.store_client.LIST_BYTES_MAX", 100_000)
-        patch.setattr("actors.etcd.store_client.RANGE_BYTES_MAX", 10_000)
+        patch.setattr("actors.web.etcd.store_client.LIST_BYTES_MAX", 100_000)
+        patch.setattr("actors.web.etcd.store_client.RANGE_BYTES_MAX", 10_000)
         assert await listed(sort_order="DESCEND", limit=25) == ([*range(29, 4, -1)], True)
         patch.setattr(LongRange, "parts", parts_after_a_write)
         assert await listed(sort_order="ASCEND", sort_target="MOD") == (numbers, False)

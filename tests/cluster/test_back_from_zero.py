@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from actors.backups.lease import NAME, OwnershipLease, decode
+from actors.edge.backups.lease import NAME, OwnershipLease, decode
 from storage.backup.catalog import name_of
 from storage.backup.file_format import BackupWriter, Head
 from storage.backup.folder_target import FolderTarget

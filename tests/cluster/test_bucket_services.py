@@ -5,7 +5,7 @@ import signal
 
 import pytest
 
-from actors.backups.lease import NAME, decode
+from actors.edge.backups.lease import NAME, decode
 from tests.support.command import environment, run
 from tests.support.imitated_bucket import SERVICES, imitated
 from tests.support.waiting import wait_until

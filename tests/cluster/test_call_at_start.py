@@ -8,7 +8,7 @@ from contextlib import ExitStack
 import pytest
 from msgspec.structs import replace
 
-from actors.backups.lease import NAME, decode
+from actors.edge.backups.lease import NAME, decode
 from quorate.hosting.manager import process_name
 from tests.support import hanging_target
 from tests.support.hosting import Host

@@ -10,9 +10,9 @@ from grpclib.health.v1.health_grpc import HealthStub
 from grpclib.health.v1.health_pb2 import HealthCheckRequest
 
 from actors.config import ConfigError, NodeConfig
-from actors.etcd.grpc.schema import messages_of
-from actors.etcd.methods import METHODS
-from actors.http.openapi import PATHS
+from actors.web.etcd.grpc.schema import messages_of
+from actors.web.etcd.methods import METHODS
+from actors.web.http.openapi import PATHS
 from quorate import Node
 from quorate.settings.server_options import SERVER, closed_by_default, config_of
 from tests.ports import free_ports

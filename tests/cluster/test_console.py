@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.support.cluster import Cluster
-from tests.unit.actors.console.telnet import Telnet
+from tests.unit.actors.edge.console.telnet import Telnet
 
 pytestmark = pytest.mark.cluster
 

@@ -40,12 +40,12 @@ def test_adding_an_operation(tmp_path: Path) -> None:
     row, entry, handler, test, command, module, _ = (block.text for block in blocks(PAGE, ADD))
     run_tests, up, ask, down = commands(PAGE, ADD)
 
-    append(tmp_path / "tests/unit/actors/gateway/operations/test_operations.py", test)
+    append(tmp_path / "tests/unit/actors/edge/gateway/operations/test_operations.py", test)
     assert "1 failed" in shell.run(f"{run_tests} -k uptime").stdout
 
     insert(tmp_path / "transport/operations.py", row)
-    insert(tmp_path / "actors/gateway/operations/operations.py", entry)
-    insert(tmp_path / "actors/gateway/operations/operations.py", handler)
+    insert(tmp_path / "actors/edge/gateway/operations/operations.py", entry)
+    insert(tmp_path / "actors/edge/gateway/operations/operations.py", handler)
     append(tmp_path / "commands/status.py", command)
     insert(tmp_path / "commands/root.py", module)
     done = shell.run(run_tests)

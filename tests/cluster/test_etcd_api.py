@@ -12,8 +12,8 @@ from hashlib import sha256
 import pytest
 from aiohttp import ClientSession
 
-from actors.etcd.locks import LockService
-from actors.etcd.methods import METHODS, Needs
+from actors.web.etcd.locks import LockService
+from actors.web.etcd.methods import METHODS, Needs
 from quorate import Client, KeyValue, LockBusy, Node, NodeConfig
 from storage import sessions
 from tests.etcd.servers import encode
@@ -237,7 +237,7 @@ async def test_a_deadline_ends_a_call_as_at_etcds_gateway(api):
 @pytest.mark.parametrize("path", ["lock/lock", "election/campaign"])
 async def test_a_grant_just_before_the_deadline_is_given_back(api, monkeypatch, path):
     """But a holder that asks again, and fails, keeps what it has."""
-    monkeypatch.setattr("actors.etcd.deadlines.last_grant_at", lambda *_: 0.0)
+    monkeypatch.setattr("actors.web.etcd.deadlines.last_grant_at", lambda *_: 0.0)
     lease = await api.lease()
     assert (await api.within("1H", path, name=b"job", lease=lease))[0] == 504
     await api.queue_is("job/", 0)
@@ -351,7 +351,7 @@ async def test_foreign_pages_and_names_are_refused(serve):
 
 async def test_silent_connections_make_room(serve, monkeypatch):
     """At the limit the oldest one is closed."""
-    monkeypatch.setattr("actors.http.actor.connections_max", lambda: 4)
+    monkeypatch.setattr("actors.web.http.actor.connections_max", lambda: 4)
     api = await serve()
     silent = [await asyncio.open_connection(*api.node.config.etcd.split(":")) for _ in range(25)]
 
@@ -363,7 +363,7 @@ async def test_silent_connections_make_room(serve, monkeypatch):
 
 async def test_beyond_the_limit_of_connections_only_health_is_answered(serve, monkeypatch):
     """Other calls get the code that sends a client to another server."""
-    monkeypatch.setattr("actors.http.actor.connections_max", lambda: 1)
+    monkeypatch.setattr("actors.web.http.actor.connections_max", lambda: 1)
     api = await serve()
     async with await api.post("watch", {"create_request": {"key": b"a"}}):
         assert (await api("kv/put", key=b"a"))["code"] == 14

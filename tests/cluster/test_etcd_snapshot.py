@@ -10,8 +10,8 @@ from io import BytesIO
 
 import pytest
 
-from actors.etcd.backend import Backend
 from actors.raft.apply.backups import VIEWS_MAX
+from actors.web.etcd.backend import Backend
 from quorate import Client
 from storage.backup.file_format import BackupError, BackupReader
 from tests.support.api_adapters import Grpc, Json, Refusal, Secured

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from actors.gateway.operations.metrics import DEFINITIONS, PREFIX
+from actors.edge.gateway.operations.metrics import DEFINITIONS, PREFIX
 from storage.kv.messages.protocol import VALUE_BYTES_MAX
 from tests.support.cluster import Cluster
 from tests.support.server import Server

@@ -4,7 +4,7 @@ import shutil
 
 import pytest
 
-from actors.backups.lease import NAME
+from actors.edge.backups.lease import NAME
 from quorate import Replicated, SyncClient, Table, command
 from tests.support.command import run, typed
 from tests.support.server import Server

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from actors.backups import lease
+from actors.edge.backups import lease
 from quorate import HarmfulChange, Queue, Replicated, SyncClient, Table, change_rows, query
 from quorate.testing import check_shape
 from storage.kv.messages.layout import is_rule, is_unique_flag

@@ -6,7 +6,7 @@ from hashlib import sha256
 import pytest
 from packaging.version import Version
 
-from actors.backups import lease
+from actors.edge.backups import lease
 from quorate import Duplicate, SyncClient, consume
 from quorate.testing import check_shape
 from storage.backup.catalog import LEASE_NAME

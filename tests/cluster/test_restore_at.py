@@ -8,7 +8,7 @@ from dataclasses import dataclass
 import pytest
 from msgspec.structs import replace
 
-from actors.backups.lease import NAME, decode
+from actors.edge.backups.lease import NAME, decode
 from commands.backups.restore_upload import ClusterConnection
 from commands.common.remote import Remote
 from commands.restore.keys import restore_keys

@@ -5,7 +5,7 @@ import asyncio
 import aiohttp
 import pytest
 
-from actors.gateway.admission.store_filter import filter_for
+from actors.edge.gateway.admission.store_filter import filter_for
 from quorate import Client, KeyValue, Node, NodeConfig, Refused, SyncClient
 from quorate.testing import Servers
 from storage.kv.messages.protocol import delete

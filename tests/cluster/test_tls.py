@@ -17,10 +17,10 @@ from aiohttp import web
 from cryptography.hazmat.primitives import serialization
 
 from actors.config import ConfigError, NodeConfig
-from actors.console.views import status_view
-from actors.etcd.grpc.port import IDLE_S
-from actors.http.certificates import Certificates
+from actors.edge.console.views import status_view
 from actors.server.process import banner
+from actors.web.etcd.grpc.port import IDLE_S
+from actors.web.http.certificates import Certificates
 from tests.support.certificates import (
     CA,
     HOST,
@@ -112,7 +112,7 @@ async def test_a_swapped_link_renews_all_files_and_connections_stay(tmp_path):
 
 async def test_a_stalled_handshake_makes_room(tmp_path, monkeypatch):
     """It counts as a connection without a request."""
-    monkeypatch.setattr("actors.http.actor.CONNECTIONS_MAX", 1)
+    monkeypatch.setattr("actors.web.http.actor.CONNECTIONS_MAX", 1)
     async with serving(tmp_path, issue(tmp_path)) as (_, *ports):
         for port in ports:
             async with connected(port) as (reader, writer):
@@ -125,7 +125,7 @@ async def test_a_stalled_handshake_makes_room(tmp_path, monkeypatch):
 async def test_a_stalled_handshake_times_out(tmp_path, monkeypatch):
     """After the time of a silent connection."""
     for module in ("http.actor", "etcd.grpc.port"):
-        monkeypatch.setattr(f"actors.{module}.IDLE_S", 0.1)
+        monkeypatch.setattr(f"actors.web.{module}.IDLE_S", 0.1)
     async with serving(tmp_path, issue(tmp_path)) as (_, *ports):
         for port in ports:
             async with connected(port) as (reader, writer):

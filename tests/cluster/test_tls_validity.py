@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from actors.config import ConfigError, NodeConfig
-from actors.console.views import status_view
+from actors.edge.console.views import status_view
 from tests.support.certificates import (
     CA,
     HOST,

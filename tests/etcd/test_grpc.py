@@ -18,14 +18,14 @@ from h2.config import H2Configuration
 from h2.connection import H2Connection
 from h2.settings import SettingCodes
 
-from actors.etcd.grpc import limits
-from actors.etcd.grpc.connection import GrpcConnection
-from actors.etcd.grpc.frames import GOAWAY, PREFACE, frame
-from actors.etcd.grpc.port import ProtocolSniffer
-from actors.etcd.grpc.schema import COMPILED, FileDescriptorSet, messages_of
-from actors.etcd.methods import METHODS
-from actors.gateway.admission.pacing import DecodeThrottle
-from actors.gateway.data.requests import GatewayCore
+from actors.edge.gateway.admission.pacing import DecodeThrottle
+from actors.edge.gateway.data.requests import GatewayCore
+from actors.web.etcd.grpc import limits
+from actors.web.etcd.grpc.connection import GrpcConnection
+from actors.web.etcd.grpc.frames import GOAWAY, PREFACE, frame
+from actors.web.etcd.grpc.port import ProtocolSniffer
+from actors.web.etcd.grpc.schema import COMPILED, FileDescriptorSet, messages_of
+from actors.web.etcd.methods import METHODS
 from quorate import KeyValue, Node, NodeConfig
 from scripts.protos import compile_to
 from tests.ports import free_ports
@@ -167,7 +167,7 @@ async def test_a_client_of_etcd_shares_the_process(scene):
 
 async def test_more_calls_than_a_connection_takes_wait_at_the_client(scene, monkeypatch):
     """And a range that is encoded in parts arrives whole."""
-    monkeypatch.setattr("actors.etcd.grpc.connection.CALLS_PER_CONNECTION_MAX", 50)
+    monkeypatch.setattr("actors.web.etcd.grpc.connection.CALLS_PER_CONNECTION_MAX", 50)
     await scene.start()
     keys = [b"many/%04d" % number for number in range(1_100)]
     async with aetcd.Client(HOST, scene.port) as client:
@@ -360,7 +360,7 @@ async def test_a_flood_of_pings_is_read_slowly_and_answered(scene, monkeypatch):
     """The connection rests, and goes on."""
     rests, end_rest = [], GrpcConnection._end_rest
     monkeypatch.setattr(GrpcConnection, "_end_rest", lambda self: rests.append(end_rest(self)))
-    monkeypatch.setattr("actors.etcd.grpc.connection._READ_S", DEADLINE_S)
+    monkeypatch.setattr("actors.web.etcd.grpc.connection._READ_S", DEADLINE_S)
     client, count = await scene.start(), limits.CONTROL_FRAMES_MAX + 3_000
     for _ in range(count):
         client.h2.ping(bytes(8))
@@ -417,7 +417,7 @@ async def test_json_by_http2_is_answered_as_by_http1(scene):
 
 async def test_a_refusal_of_json_waits_for_the_end_of_its_request(scene, monkeypatch):
     """An earlier one would reset the stream, and curl would show no answer."""
-    monkeypatch.setattr("actors.etcd.json_http2.SKIP_S", DEADLINE_S)
+    monkeypatch.setattr("actors.web.etcd.json_http2.SKIP_S", DEADLINE_S)
     client = await scene.start()
     stream = client.open("/v3/none", headers={"content-type": "application/json"})
     assert await client.call("Range", key=b"k") == OK
@@ -431,7 +431,7 @@ async def test_a_refusal_of_json_waits_for_the_end_of_its_request(scene, monkeyp
 
 async def test_a_breach_of_http2_ends_that_connection(scene, monkeypatch):
     """Nonsense, and headers beyond their limit. A stream more than the server has allowed is refused alone."""
-    monkeypatch.setattr("actors.etcd.grpc.connection.CALLS_PER_CONNECTION_MAX", 20)
+    monkeypatch.setattr("actors.web.etcd.grpc.connection.CALLS_PER_CONNECTION_MAX", 20)
     good, nonsense, wordy, greedy = await scene.start(), *[await scene.connect() for _ in range(3)]
     nonsense.writer.write(PREFACE + bytes(100))
     wordy.open("Put", headers={"token": "t" * limits.HEADER_BYTES_MAX})
@@ -449,7 +449,7 @@ async def test_a_breach_of_http2_ends_that_connection(scene, monkeypatch):
 
 async def test_a_request_has_to_arrive_in_time(scene, monkeypatch):
     """With or without its first bytes."""
-    monkeypatch.setattr("actors.etcd.grpc_api.BODY_TIMEOUT_S", 0.05)
+    monkeypatch.setattr("actors.web.etcd.grpc_api.BODY_TIMEOUT_S", 0.05)
     client = await scene.start()
 
     for data in (b"", request("Put", key=b"k")[:-1]):
@@ -476,7 +476,7 @@ async def test_watches_leave_room_for_other_calls(scene, monkeypatch):
 async def test_an_unread_call_ends_alone_while_its_connection_is_in_use(scene, monkeypatch):
     """The client's other calls go on."""
     monkeypatch.setattr("transport.liveness.STALL_S", 1.0)
-    monkeypatch.setattr("actors.gateway.admission.memory.STALL_CHECK_S", 0.2)
+    monkeypatch.setattr("actors.edge.gateway.admission.memory.STALL_CHECK_S", 0.2)
     client = await scene.start()
     await scene.kv.put("large", bytes(500_000))
     client.open("Range", request("Range", key=b"large"), end=True)
@@ -504,7 +504,7 @@ async def test_silent_connections_are_closed(scene, monkeypatch):
     idle, dead = await scene.start(), await scene.connect()
     await (await scene.connect()).call("Range", key=b"k")  # so the two before are accepted
     for module in ("port", "connection"):
-        monkeypatch.setattr(f"actors.etcd.grpc.{module}.IDLE_S", 0.05)
+        monkeypatch.setattr(f"actors.web.etcd.grpc.{module}.IDLE_S", 0.05)
     mute = await scene.connect()
     dead.open("Watch")
     idle.flush()
@@ -517,7 +517,7 @@ async def test_silent_connections_are_closed(scene, monkeypatch):
 
 async def test_connections_are_limited_as_those_of_http(scene, monkeypatch):
     """One without a call makes room. One with a call stays."""
-    monkeypatch.setattr("actors.http.actor.CONNECTIONS_MAX", 1)
+    monkeypatch.setattr("actors.web.http.actor.CONNECTIONS_MAX", 1)
     silent = await scene.start()
     await silent.until(lambda: silent.events)
     working = await scene.connect()

@@ -10,8 +10,8 @@ from http.client import HTTPConnection
 import grpc
 from google.protobuf.json_format import MessageToDict, Parse
 
-from actors.etcd.grpc.schema import messages_of
-from actors.etcd.methods import METHODS
+from actors.web.etcd.grpc.schema import messages_of
+from actors.web.etcd.methods import METHODS
 from tests.etcd.servers import Message, encode, post
 from tests.support.server import ASK_TIMEOUT_S
 

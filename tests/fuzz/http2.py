@@ -12,11 +12,11 @@ from pathlib import Path
 from hpack import Decoder, HPACKError
 from hyperframe.frame import DataFrame, Frame, GoAwayFrame, HeadersFrame, RstStreamFrame
 
-from actors.etcd.grpc import frames, headers, http2
-from actors.etcd.grpc.frames import FIRST_WINDOW, PREFACE, Http2ErrorCode, ProtocolError, frame
-from actors.etcd.grpc.headers import HeaderDecoder, header_block
-from actors.etcd.grpc.http2 import Http2
-from actors.etcd.grpc.limits import HEADER_BYTES_MAX
+from actors.web.etcd.grpc import frames, headers, http2
+from actors.web.etcd.grpc.frames import FIRST_WINDOW, PREFACE, Http2ErrorCode, ProtocolError, frame
+from actors.web.etcd.grpc.headers import HeaderDecoder, header_block
+from actors.web.etcd.grpc.http2 import Http2
+from actors.web.etcd.grpc.limits import HEADER_BYTES_MAX
 
 CORPUS = Path("build/fuzz/http2")
 STREAMS_MAX = 4

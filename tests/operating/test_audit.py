@@ -13,7 +13,7 @@ import trustme
 from tests.operating.harness import audit, logged
 from tests.support.command import run, typed
 from tests.support.waiting import wait_until
-from tests.unit.actors.console.telnet import Telnet
+from tests.unit.actors.edge.console.telnet import Telnet
 from transport.keys import load
 
 pytestmark = pytest.mark.operating

@@ -8,7 +8,7 @@ from functools import partial
 
 import pytest
 
-from actors.http import backlog
+from actors.web.http import backlog
 from quorate import consume, schedule
 from quorate.memory import memory_of
 from quorate.testing import MemoryClient

@@ -12,7 +12,7 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
-from actors.gateway.operations import health_verdict, operations, reports
+from actors.edge.gateway.operations import health_verdict, operations, reports
 from quorate import Node, NodeConfig
 from tests.ports import free_ports
 from tests.support.command import run

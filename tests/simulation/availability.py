@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence, Set
 from typing import TYPE_CHECKING, Final
 
-from actors.gateway.admission.calls import PROPOSE
+from actors.edge.gateway.admission.calls import PROPOSE
 from actors.runtime.actor import Sender
 from storage.kv.messages.protocol import put
 from tests.simulation.agreement import leader_of

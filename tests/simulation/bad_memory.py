@@ -9,7 +9,7 @@ import random
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
-from actors.gateway.admission.calls import PROPOSE
+from actors.edge.gateway.admission.calls import PROPOSE
 from actors.raft.apply.comparison import STATE_S
 from storage.kv.messages.protocol import PutMany, encode, put
 from storage.kv.state.records import value_of

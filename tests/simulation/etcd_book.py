@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from actors.gateway.admission.calls import PROPOSE
+from actors.edge.gateway.admission.calls import PROPOSE
 from actors.runtime.actor import Sender
 from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages.etcd_protocol import KeyValue, RequestOp

@@ -1,14 +1,14 @@
-"""The gateway of a simulated process: the real requests (actors/gateway/data/requests.py), and their messages."""
+"""The gateway of a simulated process: the real requests (actors/edge/gateway/data/requests.py), and their messages."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from actors.gateway.admission.calls import NOT_LEADER
-from actors.gateway.admission.request_limits import GatewayLimits
-from actors.gateway.data.messages import Forward, Forwarded
-from actors.gateway.data.requests import AnswerClient, GatewayCore, ToRaft
-from actors.gateway.data.watches import WATCH
+from actors.edge.gateway.admission.calls import NOT_LEADER
+from actors.edge.gateway.admission.request_limits import GatewayLimits
+from actors.edge.gateway.data.messages import Forward, Forwarded
+from actors.edge.gateway.data.requests import AnswerClient, GatewayCore, ToRaft
+from actors.edge.gateway.data.watches import WATCH
 from actors.runtime.actor import Sender
 from tests.simulation.watching import SimWatches
 
@@ -21,7 +21,7 @@ _LIMITS: Final = GatewayLimits()
 
 
 class SimGateway:
-    """One life's gateway; every event is followed by its effects (actors/gateway/actor.py)."""
+    """One life's gateway; every event is followed by its effects (actors/edge/gateway/actor.py)."""
 
     def __init__(self, process: Process) -> None:
         self._process = process

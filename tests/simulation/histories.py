@@ -18,11 +18,11 @@ from math import inf
 from typing import NamedTuple
 from unittest.mock import patch
 
-from actors.app import STORE
-from actors.backups.messages import BackupStatusRequest
+from actors.edge.backups.messages import BackupStatusRequest
 from actors.raft.apply.changes import ChangesWaiting
 from actors.raft.core.messages import TransferLeadership
 from actors.runtime.actor import AskError
+from actors.shared.app import STORE
 from storage.backup import staging
 from storage.backup.file_format import BackupError, BackupReader
 from storage.backup.inspection import inspect
@@ -55,11 +55,11 @@ LAG_S = 2.0
 """A frame lasts a second, and a follower learns of a commit with the next heartbeat."""
 PATIENCE_S = 300.0
 SMALL_LIMITS = {
-    "actors.backups.shipping.SEGMENT_BYTES": 10_000,
-    "actors.backups.shipping.SILENCE_S": 3.0,
-    "actors.backups.compaction.FIRST_ROUND_S": 1.0,
-    "actors.backups.compaction.GRACE_S": 8.0,
-    "actors.backups.compaction.ROUND_S": 3.0,
+    "actors.edge.backups.shipping.SEGMENT_BYTES": 10_000,
+    "actors.edge.backups.shipping.SILENCE_S": 3.0,
+    "actors.edge.backups.compaction.FIRST_ROUND_S": 1.0,
+    "actors.edge.backups.compaction.GRACE_S": 8.0,
+    "actors.edge.backups.compaction.ROUND_S": 3.0,
     "storage.backup.overlay.BLOCK_BYTES": 3_000,
     "storage.backup.overlay.HELD_BYTES_MAX": 10_000,
     "storage.backup.retention.DAY_S": 45,

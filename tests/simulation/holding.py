@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 
 from attrs import evolve
 
-from actors.gateway.admission.calls import NOT_APPLIED, PROPOSE, READ
+from actors.edge.gateway.admission.calls import NOT_APPLIED, PROPOSE, READ
 from actors.runtime.actor import Sender
 from quorate.lease import RENEWALS, RETRY_S
 from quorate.lock import prefix_of

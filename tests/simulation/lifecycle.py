@@ -1,7 +1,7 @@
 """What a platform sees of a simulated server: its answer to the probe, and what it does between SIGTERM and its end.
 
 The decisions are the product's: `health_report`, `Readiness` and `Handover`.  The loops around them follow the
-reconciler's actor, actors/server/stopping.py and actors/leaving.py, with generators in place of coroutines.
+reconciler's actor, actors/server/stopping.py and actors/reconciler/leaving.py, with generators in place of coroutines.
 """
 
 from __future__ import annotations
@@ -11,12 +11,12 @@ from functools import partial
 from types import SimpleNamespace
 from typing import Any, Final
 
-from actors import leaving
 from actors.config import STOP_TIMEOUT_DEFAULT_S
-from actors.gateway.operations.reports import health_report
+from actors.edge.gateway.operations.reports import health_report
 from actors.gossip.member import MemberStatus
 from actors.gossip.messages import MembersView
 from actors.raft.status import raft_view
+from actors.reconciler import leaving
 from actors.reconciler.actor import WAITING_PASS_S
 from actors.reconciler.messages import StopNotice
 from actors.reconciler.readiness import Readiness

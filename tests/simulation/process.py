@@ -12,8 +12,8 @@ from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Final
 
-from actors.gateway.admission.calls import PROPOSE, READ
-from actors.gateway.data.messages import Forward, Forwarded
+from actors.edge.gateway.admission.calls import PROPOSE, READ
+from actors.edge.gateway.data.messages import Forward, Forwarded
 from actors.raft.apply.replays import StateLostError
 from actors.raft.core.messages import (
     Configure,
@@ -518,7 +518,7 @@ class Process:
         return {one.id: one.voter for one in self.server.configuration.servers} if self.is_up else {}
 
     def has_taken_out(self, id_: str) -> bool:
-        """What a leaving server asks others for (actors/leaving.py)."""
+        """What a leaving server asks others for (actors/reconciler/leaving.py)."""
         server = self.server
         is_settled = self.is_up and server.core.leader.is_established and server.configuration_index <= server.commit
         return is_settled and server.configuration.get(id_) is None

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from actors.gateway.admission.calls import PROPOSE
+from actors.edge.gateway.admission.calls import PROPOSE
 from storage.kv.messages.protocol import Put, commands_at, encode
 from storage.levels import LEVEL
 from storage.sessions import SessionMachine

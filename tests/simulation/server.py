@@ -24,9 +24,10 @@ from actors.raft.core.entries import time_of
 from actors.raft.core.lineage import label
 from actors.raft.core.messages import SnapshotChunk
 from actors.raft.proposals import Proposals
-from actors.raft.scheduler import BackgroundScheduler
-from actors.raft.turn import LogClock, Turn
-from actors.raft.wall_clock import WallClock
+from actors.raft.store.log_clock import LogClock
+from actors.raft.store.scheduler import BackgroundScheduler
+from actors.raft.store.wall_clock import WallClock
+from actors.raft.turn import Turn
 from storage.digests import compared_state_of
 from storage.disk.log_table import Entry
 from storage.disk.raft_messages import RaftLoaded, RaftWrite, SnapshotSave

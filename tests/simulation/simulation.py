@@ -16,7 +16,7 @@ from math import inf
 from typing import Final
 from unittest import mock
 
-from actors.gateway.data.messages import Forward, Forwarded
+from actors.edge.gateway.data.messages import Forward, Forwarded
 from actors.gossip.member import MemberStatus
 from actors.raft.core import leader as leader_module
 from actors.raft.core.configuration import Server

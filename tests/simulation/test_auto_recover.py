@@ -7,10 +7,10 @@ from unittest import mock
 import pytest
 from attrs import evolve
 
-from actors.backups.lease_io import LeaseClient
-from actors.backups.lease_messages import RecoveryOutlookRequest
-from actors.backups.messages import TargetChanged
 from actors.config import OWNERSHIP_S
+from actors.edge.backups.lease_io import LeaseClient
+from actors.edge.backups.lease_messages import RecoveryOutlookRequest
+from actors.edge.backups.messages import TargetChanged
 from actors.raft.backup_source import BackupProvider
 from actors.raft.core.messages import StoreRequest
 from actors.server.survivor import Survivor
@@ -313,7 +313,7 @@ async def test_a_hidden_survivor_that_cannot_ship_holds_founders_back_and_then_j
     survivor = await lose_two(world, **AUTO)
     survivor.host.island = 1
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("actors.backups.shipper.ShipperActor._put", refuse)
+        patch.setattr("actors.edge.backups.shipper.ShipperActor._put", refuse)
         await stay_out(new := start(world, **AUTO))
         assert "not been shipped yet: uploads are refused" in str(await survivor.ask("health"))
     await come_back(world, new)

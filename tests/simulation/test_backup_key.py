@@ -9,9 +9,9 @@ from datetime import datetime
 import pytest
 from attrs import evolve
 
-from actors.backups.lease import NAME
-from actors.backups.lease_messages import OwnershipStatusRequest
-from actors.backups.messages import BackUp
+from actors.edge.backups.lease import NAME
+from actors.edge.backups.lease_messages import OwnershipStatusRequest
+from actors.edge.backups.messages import BackUp
 from actors.raft.core.messages import TransferLeadership
 from storage.backup.catalog import backups_in
 from storage.backup.encrypted_target import BackupKeyring, EncryptedTarget

@@ -10,7 +10,7 @@ from unittest import mock
 import pytest
 from attrs import evolve
 
-from actors.gateway.admission.calls import PROPOSE
+from actors.edge.gateway.admission.calls import PROPOSE
 from actors.gossip.member import MemberStatus
 from actors.raft.apply import comparison
 from actors.raft.apply.applier import Applier

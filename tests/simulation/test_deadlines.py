@@ -12,7 +12,7 @@ import pytest
 from actors.raft.core.configuration import Seal
 from actors.raft.core.entries import wall_of
 from actors.raft.core.messages import Propose
-from actors.raft.wall_clock import WallClock
+from actors.raft.store.wall_clock import WallClock
 from storage.envelope import RAW
 from storage.kv.messages.commit_protocol import TimedCommit
 from storage.kv.messages.protocol import encode

@@ -4,8 +4,8 @@ import asyncio
 import tempfile
 import time
 
-from actors.backups.messages import ShipTail
-from actors.backups.recovery_point import GIVEN_UP, TARGET_AHEAD, TARGET_MAY_BE_AHEAD, WAYS_TO_KNOW
+from actors.edge.backups.messages import ShipTail
+from actors.edge.backups.recovery_point import GIVEN_UP, TARGET_AHEAD, TARGET_MAY_BE_AHEAD, WAYS_TO_KNOW
 from actors.raft.core.messages import TransferLeadership
 from actors.raft.recovery import RecoveryError
 from storage.backup.replay import fetched

@@ -4,10 +4,10 @@ import asyncio
 
 import pytest
 
-from actors.backups.lease import NAME
-from actors.backups.lease_messages import OwnershipStatus
 from actors.config import RAFT_TIMING
-from actors.gateway.data.messages import LocalRequest
+from actors.edge.backups.lease import NAME
+from actors.edge.backups.lease_messages import OwnershipStatus
+from actors.edge.gateway.data.messages import LocalRequest
 from actors.gossip.config import GossipConfig
 from storage.kv.messages.protocol import watch
 from tests.simulation.life.bucket import Fate

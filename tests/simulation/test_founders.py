@@ -6,9 +6,9 @@ from math import inf
 import pytest
 from attrs import evolve
 
-from actors.backups.founding import Restorer
-from actors.backups.lease import NAME, decode
-from actors.backups.lease_io import LeaseClient
+from actors.edge.backups.founding import Restorer
+from actors.edge.backups.lease import NAME, decode
+from actors.edge.backups.lease_io import LeaseClient
 from tests.simulation.life.bucket import Fate
 from tests.simulation.life.service import cluster_of, has_data, is_ready, until
 from tests.simulation.life.steps import come_back, copies, lose, serve, start, stay_out, stays, write_unshipped

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.slow
 
 MET = {"expiry", "claim", "lease", "large delete", "restore", "merged", "pruned", "timely"}
 SEEDS_MAX = 20
-TAP, SHIPPING = "actors.raft.apply.changes.ChangeCapture.", "actors.backups.shipping.Shipping."
+TAP, SHIPPING = "actors.raft.apply.changes.ChangeCapture.", "actors.edge.backups.shipping.Shipping."
 TAKES, RETENTION = "storage.backup.chain.Walk.takes", "storage.backup.retention."
 
 
@@ -43,7 +43,7 @@ MUTANTS = {
     "frames are dated at their beginning": cut_with(lambda one: {"at": one.at - 1}),
     "a restore makes no gap": cut_with(lambda _: {"kind": "changes"}),
     "a gap is dated when it is put": (
-        "actors.backups.shipping.Backlog.gap",
+        "actors.edge.backups.shipping.Backlog.gap",
         lambda real, backlog, at, *span: replace(real(backlog, at, *span), at=at),
     ),
     "a failed put counts as stored": (SHIPPING + "failed", take_failure_for_success),
@@ -51,10 +51,10 @@ MUTANTS = {
     "a replay stops at a takeover": walk_with(lambda one: {"parent": one.parent[::-1]}),
     "a replay begins a segment late": ("storage.backup.replay.first_number", lambda real, *given: real(*given) + 1),
     "merging drops a part": (
-        "actors.backups.compaction.merge",
+        "actors.edge.backups.compaction.merge",
         lambda real, objects: (real(objects)[0], real(objects[:-1])[1]),
     ),
-    "pruning takes one part more": ("actors.backups.compaction.prune", prune_one_part_more),
+    "pruning takes one part more": ("actors.edge.backups.compaction.prune", prune_one_part_more),
     "pruning goes by count": (
         RETENTION + "_anchor",
         lambda real, good, policy, clocks: real(good, evolve(policy, retain_s=0), clocks),

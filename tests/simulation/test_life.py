@@ -6,7 +6,7 @@ from math import inf
 import pytest
 from attrs import evolve
 
-from actors.backups.self_fencing import SelfFence
+from actors.edge.backups.self_fencing import SelfFence
 from storage.backup.encrypted_target import EncryptedTarget
 from storage.backup.target import Target
 from tests.simulation.life import faults

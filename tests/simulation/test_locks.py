@@ -9,7 +9,7 @@ from unittest import mock
 
 import pytest
 
-from actors.raft.turn import LogClock
+from actors.raft.store.log_clock import LogClock
 from storage.kv.state.leases import LeaseRecord, LeaseTable
 from storage.kv.store import KeyValueStore
 from tests.simulation.holding import SimHolder, has_holders

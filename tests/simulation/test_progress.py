@@ -5,7 +5,7 @@ from unittest.mock import patch
 
 import pytest
 
-from actors.backups import founding
+from actors.edge.backups import founding
 from actors.raft.apply_loop import ApplyLoop
 from storage.kv.state.indexes import Indexes
 from tests.simulation.life.service import until

@@ -6,9 +6,9 @@ from math import inf
 import pytest
 from attrs import evolve
 
-from actors.backups.lease import NAME
-from actors.backups.lease_io import FILE_NAME
-from actors.backups.ownership_actor import OwnershipActor
+from actors.edge.backups.lease import NAME
+from actors.edge.backups.lease_io import FILE_NAME
+from actors.edge.backups.ownership_actor import OwnershipActor
 from storage.kv.messages.protocol import list_keys
 from tests.simulation.life.bucket import Fate
 from tests.simulation.life.service import cluster_of, has_data, is_ready, leads, until

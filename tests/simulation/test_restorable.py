@@ -5,10 +5,10 @@ import io
 
 import pytest
 
-from actors.backups.lease import NAME, decode
-from actors.backups.restorable import why_not_restorable
 from actors.config import OWNERSHIP_S
-from actors.gateway.operations.reports import with_backups
+from actors.edge.backups.lease import NAME, decode
+from actors.edge.backups.restorable import why_not_restorable
+from actors.edge.gateway.operations.reports import with_backups
 from storage.backup.retention import DAY_S
 from storage.backup.target import Target
 from tests.simulation.life.story import refuse, story
@@ -19,7 +19,7 @@ SHORT_ROUND_S = 3
 
 async def found_with_short_rounds(world):
     for name in "ROUND_S", "IDLE_ROUND_S", "FIRST_ROUND_S":
-        world.patch(f"actors.backups.compaction.{name}", SHORT_ROUND_S)
+        world.patch(f"actors.edge.backups.compaction.{name}", SHORT_ROUND_S)
     await world.found(1, backup_every=DAY_S)
     await write_segments(world)
 
@@ -67,7 +67,7 @@ async def test_a_base_that_is_cut_off_is_replaced(world):
 
 @story
 async def test_the_daily_rehearsal_finds_a_base_that_is_listed_and_cannot_be_read(world):
-    world.patch("actors.backups.compaction.DAY_S", 10)
+    world.patch("actors.edge.backups.compaction.DAY_S", 10)
     await found_with_short_rounds(world)
     archived, download = world.bases[-1], MemoryTarget._download
 
@@ -93,7 +93,7 @@ async def test_a_missing_segment_is_repaired_in_the_middle_and_at_the_end(world)
 async def lose_the_base(world):
     """Returns the server once it knows of the loss.  Uploads fail, and a stop has no time to spare for one."""
     await found_with_short_rounds(world)
-    world.patch("actors.backups.final.BACKUP_BYTES_PER_S", 0)
+    world.patch("actors.edge.backups.final.BACKUP_BYTES_PER_S", 0)
     world.patch(Target, "upload", refuse)
     del world.bucket.objects[world.bases[-1]]
     await asyncio.sleep(2 * SHORT_ROUND_S)
@@ -138,7 +138,7 @@ async def test_a_state_is_restorable_once_it_is_shipped(world):
 @story
 async def test_an_idle_hour_takes_under_800_requests(world):
     """With the default settings, and the renewals of the profiles `lan` and `wan`."""
-    world.patch("actors.backups.ownership_actor.OWNERSHIP_S", {"local": OWNERSHIP_S["lan"]})
+    world.patch("actors.edge.backups.ownership_actor.OWNERSHIP_S", {"local": OWNERSHIP_S["lan"]})
     await world.found(1)
     await asyncio.sleep(10)
     before = world.bucket.fates.total()

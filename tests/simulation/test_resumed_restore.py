@@ -5,7 +5,7 @@ from collections import Counter
 
 import pytest
 
-from actors.backups import founding
+from actors.edge.backups import founding
 from storage.backup.staging import BuildUpload, CommitUpload, UploadPart
 from storage.kv.messages.keys import ALL_KEYS
 from storage.kv.state.records import value_of

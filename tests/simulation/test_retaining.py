@@ -5,9 +5,9 @@ import time
 
 import pytest
 
-from actors.backups.messages import BackupStatus
-from actors.console.views import health_view
-from actors.gateway.operations.metrics import backup_samples
+from actors.edge.backups.messages import BackupStatus
+from actors.edge.console.views import health_view
+from actors.edge.gateway.operations.metrics import backup_samples
 from storage.backup.target import Target
 from tests.simulation.life.bucket import Fate
 from tests.simulation.life.story import refuse, story

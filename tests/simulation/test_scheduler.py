@@ -152,7 +152,7 @@ def take_the_vote(cluster, process):
 
 
 def test_a_slow_standby_without_clients_does_not_hold_up_the_work(cluster, monkeypatch):
-    monkeypatch.setattr("actors.raft.scheduler.CALLERS_S", NEWS_S)
+    monkeypatch.setattr("actors.raft.store.scheduler.CALLERS_S", NEWS_S)
     slow = cluster.follower
     take_the_vote(cluster, slow)
     read_a_while_ago(cluster, slow)

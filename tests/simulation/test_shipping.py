@@ -9,8 +9,8 @@ from unittest import mock
 import pytest
 from attrs import evolve
 
-from actors.backups.lease import NAME
-from actors.backups.messages import BackUp, BackupStatusRequest, ShipTail
+from actors.edge.backups.lease import NAME
+from actors.edge.backups.messages import BackUp, BackupStatusRequest, ShipTail
 from actors.raft.apply_loop import ApplyLoop
 from actors.raft.core.messages import RaftContinue, TransferLeadership
 from storage.backup.replay import fetched
@@ -181,7 +181,7 @@ async def test_compactions_and_a_small_history_need_no_base(world):
 
 @story
 async def test_an_outage_that_outgrows_the_backlog_is_repaired_by_a_base_even_if_the_leader_changes(world):
-    world.patch("actors.backups.shipper.BACKLOG_BYTES_MAX", 50_000)
+    world.patch("actors.edge.backups.shipper.BACKLOG_BYTES_MAX", 50_000)
     await world.found()
     await asyncio.sleep(2)
     world.bucket.outage, before, upload = Fate.REFUSED, dict(world.written), Target.upload
@@ -203,8 +203,8 @@ async def test_an_outage_that_outgrows_the_backlog_is_repaired_by_a_base_even_if
 
 @story
 async def test_a_backlog_that_only_the_history_has_is_shipped_in_small_segments_without_a_base(world):
-    world.patch("actors.backups.shipper.BACKLOG_BYTES_MAX", 50_000)
-    world.patch("actors.backups.shipping.SEGMENT_BYTES", 10_000)
+    world.patch("actors.edge.backups.shipper.BACKLOG_BYTES_MAX", 50_000)
+    world.patch("actors.edge.backups.shipping.SEGMENT_BYTES", 10_000)
     await world.found()
     await asyncio.sleep(2)
     world.patch(Target, "upload", refuse)
@@ -242,8 +242,8 @@ async def restores_after_the_outage(world, revisions):
 
 @story
 async def test_a_restore_into_an_outage_that_outgrew_the_backlog_is_exact_or_warns(world):
-    world.patch("actors.backups.shipper.BACKLOG_BYTES_MAX", 50_000)
-    world.patch("actors.backups.shipping.SEGMENT_BYTES", 10_000)
+    world.patch("actors.edge.backups.shipper.BACKLOG_BYTES_MAX", 50_000)
+    world.patch("actors.edge.backups.shipping.SEGMENT_BYTES", 10_000)
     revisions = await write_in_an_outage(world)
     outcomes = await restores_after_the_outage(world, revisions)
     assert set(outcomes) == {"warns", "exact"}

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from actors.backups.lease import NAME, decode
 from actors.config import STOP_TIMEOUT_DEFAULT_S
+from actors.edge.backups.lease import NAME, decode
 from actors.reconciler.actor import Reconciler
 from storage.backup.target import Target, TargetError
 from storage.kv.messages.protocol import decode_result, get, put
@@ -85,7 +85,7 @@ def test_a_stop_loses_nothing_and_frees_the_lease_although_no_base_fits(shop, mo
 
 
 def test_a_store_that_is_too_large_for_the_grace_begins_no_base(shop, monkeypatch):
-    monkeypatch.setattr("actors.backups.final.BACKUP_BYTES_PER_S", 1)
+    monkeypatch.setattr("actors.edge.backups.final.BACKUP_BYTES_PER_S", 1)
 
     @shop.run
     async def story():
@@ -97,7 +97,7 @@ def test_a_store_that_is_too_large_for_the_grace_begins_no_base(shop, monkeypatc
 
 @SLOW
 def test_a_scheduled_backup_that_ends_during_a_stop_does_not_take_the_released_lease_back(shop, monkeypatch):
-    monkeypatch.setattr("actors.backups.final.BACKUP_BYTES_PER_S", 1)
+    monkeypatch.setattr("actors.edge.backups.final.BACKUP_BYTES_PER_S", 1)
     upload, waiting = Target.upload, []
 
     def is_closed(host):
@@ -178,7 +178,7 @@ def test_a_stop_gets_over_a_mishap_at_any_of_its_requests(shop, fate, nth):
 def test_a_stop_that_needs_a_base_gets_over_a_silence_at_any_request(shop, monkeypatch, fate, is_large, nth):
     monkeypatch.setattr("actors.raft.backup_source.STORE", "an app that ships nothing")
     if is_large:
-        monkeypatch.setattr("actors.backups.actor.SMALL_BYTES_MAX", 0)
+        monkeypatch.setattr("actors.edge.backups.actor.SMALL_BYTES_MAX", 0)
 
     @shop.run
     async def story():

@@ -6,7 +6,7 @@ from unittest import mock
 
 import pytest
 
-from actors.gateway.data.watches import Watches
+from actors.edge.gateway.data.watches import Watches
 from tests.simulation.invariants import Invariant
 from tests.simulation.runner import run_seeds
 

@@ -1,7 +1,7 @@
 """Watches in a simulated cluster: the real core of a server's watches, and watchers that go from server to server.
 
 What lives here: when watchers ask and hear, and what becomes of the core's effects, in virtual time. What does not: the
-core (actors/gateway/data/watches.py), and what has to hold of what watchers are told (tests/histories).
+core (actors/edge/gateway/data/watches.py), and what has to hold of what watchers are told (tests/histories).
 
 All of it has random numbers of its own and asks no turn of Raft's actor, so that everything else happens as it would
 without watchers.
@@ -19,9 +19,9 @@ from typing import TYPE_CHECKING, Final
 
 from attrs import evolve
 
-from actors.gateway.admission.request_limits import GatewayLimits
-from actors.gateway.data.requests import AnswerClient
-from actors.gateway.data.watches import WATCH, Watches
+from actors.edge.gateway.admission.request_limits import GatewayLimits
+from actors.edge.gateway.data.requests import AnswerClient
+from actors.edge.gateway.data.watches import WATCH, Watches
 from actors.raft.core.messages import AwaitApplied, Read
 from actors.raft.turn import NEWS_S
 from actors.runtime.actor import Sender
@@ -59,7 +59,7 @@ AT_SOME_TIME: Final = 0.0, 1e12
 
 
 class SimWatches:
-    """One life's watches (actors/gateway/actor.py). Raft's actor answers a little later, in order.
+    """One life's watches (actors/edge/gateway/actor.py). Raft's actor answers a little later, in order.
 
     Whatever goes from one to the other may be refused or get lost.
     """

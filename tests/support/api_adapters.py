@@ -21,9 +21,9 @@ from h2.connection import H2Connection
 from h2.events import DataReceived, StreamEnded, StreamReset
 from h2.settings import SettingCodes
 
-from actors.etcd import errors as etcd
-from actors.etcd.grpc.schema import messages_of
-from actors.etcd.methods import METHODS
+from actors.web.etcd import errors as etcd
+from actors.web.etcd.grpc.schema import messages_of
+from actors.web.etcd.methods import METHODS
 from quorate import Client, KeyValue, Node, NodeConfig
 from storage.kv.messages.protocol import decode_result, lease_of
 from tests.etcd.servers import encode

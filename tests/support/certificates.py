@@ -13,8 +13,8 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 
 from actors.config import NodeConfig
-from actors.http.certificates import Certificates
 from actors.server.node import Node
+from actors.web.http.certificates import Certificates
 from tests.ports import free_ports
 from tests.support.waiting import DEADLINE_S
 
@@ -122,4 +122,4 @@ def holding(leaf):
 def travel(monkeypatch, number):
     """Set the year for the server's own checks.  OpenSSL keeps the real time."""
     clock = type("Clock", (), {"now": lambda _zone: year(number)})
-    monkeypatch.setattr("actors.http.certificates.datetime", clock)
+    monkeypatch.setattr("actors.web.http.certificates.datetime", clock)

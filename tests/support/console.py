@@ -14,7 +14,7 @@ from contextlib import suppress
 from tests.support.command import COMMAND_TIMEOUT_S
 from tests.support.shell import Shell
 from tests.support.waiting import wait_until
-from tests.unit.actors.console.telnet import CURSOR_ASKED, CURSOR_AT_TOP, ESCAPES
+from tests.unit.actors.edge.console.telnet import CURSOR_ASKED, CURSOR_AT_TOP, ESCAPES
 
 PROMPT = r"\S+ >>>"
 

@@ -8,9 +8,9 @@ import runpy
 import sys
 from unittest import mock
 
-from actors.etcd import backend
 from actors.raft.actor import RaftActor
 from actors.raft.core.messages import AppendReply
+from actors.web.etcd import backend
 from tests.support.waiting import DEADLINE_S
 
 LATE_ACKS = (sys.executable, "-mtests.support.late_acks")

@@ -28,11 +28,11 @@ if TYPE_CHECKING:
 
 _ROOT = Path(__file__).resolve().parents[2]
 _PROGRAM = (sys.executable, str(_ROOT / "cli.py"))
-_ACTORS = ("backups", "console", "events", "gateway", "http", "keyring", "raft", "reconciler")
+_ACTORS = ("edge.backups", "edge.console", "edge.events", "edge.gateway", "web.http", "keyring", "raft", "reconciler")
 _IMPORTS = (
     *(f"commands.{name}" for name in ("root", "start", "kv", "status")),
     *(f"actors.{name}.actor" for name in _ACTORS),
-    "actors.backups.ownership_actor",
+    "actors.edge.backups.ownership_actor",
     "actors.server.process",
     "actors.server.survivor",
     "transport.client.one_server",

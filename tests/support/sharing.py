@@ -13,10 +13,10 @@ from gc import get_referents
 from operator import is_
 from types import BuiltinMethodType, FunctionType, MemberDescriptorType, MethodType, SimpleNamespace
 
-from actors.identity import Identity
 from actors.runtime.system import ActorCell, Incarnation
 from actors.server.node import Node
 from actors.server.wiring import Wiring
+from actors.shared.identity import Identity
 
 NO_ACTOR = "no actor"
 """The writer of a change outside of all turns and tasks: the node, a socket's callback or a subtask."""

@@ -16,8 +16,6 @@ Three things complicate this:
   (`client._local`, see local_route.py). If that fails, the call goes through the loop to a server's port.
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import os

@@ -22,8 +22,6 @@ Besides that, a background task keeps the list of servers up to date (`_discover
 subclasses in quorate/ call several of the private methods.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable

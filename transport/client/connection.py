@@ -12,8 +12,6 @@ The two functions at the top check by plain TCP whether a server listens at an a
 its start, and need no key.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Callable

@@ -8,8 +8,6 @@ The servers' sockets are made in transport/links/sockets.py. Their options diffe
 loop, which the command line does without.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import TYPE_CHECKING, Any, Final
 

@@ -15,8 +15,6 @@ operating system's signals, whose handlers are mentioned here too.
 thread ends whenever it has nothing to do.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Coroutine

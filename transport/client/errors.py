@@ -6,8 +6,6 @@ Below the classes, `error_of` turns a server's refusal into one of them, and two
 large before it is sent.
 """
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 from transport.errors import QuorateError

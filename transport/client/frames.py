@@ -6,8 +6,6 @@ crashes, the server sends an `ErrorReply` in its place, whose header has that id
 into an ordinary `Response`.
 """
 
-from __future__ import annotations
-
 from transport.frozen_texts import IN_DOUBT, NOTHING_CHANGED
 from transport.keys import KeyGrant
 from transport.protocol import (

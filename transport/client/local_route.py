@@ -18,8 +18,6 @@ A task's commands never use the socket, but they can go through the same server'
 that is quicker than going to the leader.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hmac
 import os

@@ -7,8 +7,6 @@ A cluster always has an *id*, and may have a *name* that its operator has given 
 id but keeps the name. So the name says which cluster is meant, also across such a change.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Mapping

@@ -6,8 +6,6 @@ Most of this file finds out quickly why a connection fails, which ZeroMQ does no
 the outcome of each handshake, and a plain TCP connect shows whether anything listens at the address.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Collection

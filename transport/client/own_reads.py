@@ -8,8 +8,6 @@ probe is a copy of a caller's read, for which nobody waits. It is linearizable, 
 is in touch with the leader.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from transport.client import own_server

@@ -12,8 +12,6 @@ If the replies do not confirm the read, as with a paused follower or a deposed l
 are the reads of about the next `PAUSE_S`. If a request cannot even be sent, only this one read goes the usual way.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

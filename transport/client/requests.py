@@ -25,8 +25,6 @@ A refusal says only that the latest attempt had no effect. If an earlier attempt
 outcome stays unknown.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress

@@ -5,8 +5,6 @@ has accepted it.  So a file that is replaced too early, half written or wrong do
 server for the new key, because somebody who has stolen the old file would then get it too.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

@@ -21,8 +21,6 @@ A server is *stalled* if it has owed an answer for `STALL_S`, as a paused proces
 who leads, and the stalled server's overdue calls go to that leader.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Mapping, Sequence

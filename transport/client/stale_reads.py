@@ -7,8 +7,6 @@ A circuit breaker then keeps further reads away from that server. Now and then, 
 usual way. That copy is a *probe*, and a good answer to it brings the server back into use.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from itertools import groupby
 from operator import attrgetter

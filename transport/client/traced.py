@@ -4,8 +4,6 @@ A call ends when its *promise*, which is like a future, gets a result or an erro
 that also ends the span. This module is imported only if requests are traced.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from transport.client.own_reads import OWN

@@ -10,8 +10,6 @@ byte, the *suffix*. By that byte, `Acceptor` finds the listener for a reply. Zer
 handshake whether to let the caller in.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket

@@ -13,8 +13,6 @@ Descriptors are reused, so a socket is identified by its inode. `prepare_close` 
 keeps a reset from aborting the process while a socket closes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket as net
 import time

@@ -1,7 +1,5 @@
 """What the links of a server share: its place on the network, counts of dropped frames, and cuts made for tests."""
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from collections.abc import Callable

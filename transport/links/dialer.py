@@ -21,8 +21,6 @@ The dialer reports to its owner through three callbacks:
 - `on_broken(address)`: the bulk link has broken while the urgent link holds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import Counter

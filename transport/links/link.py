@@ -18,8 +18,6 @@ one when the receiver asks: ZeroMQ may have reconnected unnoticed, or the receiv
 frames do without; small ones are half as long, and quicker to make and read.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict, deque
 from collections.abc import Callable

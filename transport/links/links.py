@@ -6,8 +6,6 @@ each peer, so that gossip, votes and heartbeats do not wait behind entries and s
 Everything runs on the event loop given to `open`, and sending never waits.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

@@ -16,8 +16,6 @@ server, a client or a limited client. If a server without keys admits only its o
 (own_user.py). Each listener also owns a Unix socket for clients on this host (`local`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

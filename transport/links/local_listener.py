@@ -13,8 +13,6 @@ number negated, and so finds its way back here.
 If a connection ends, its client uses the port instead.  So closing one is the answer to every limit and every error.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hmac
 import logging

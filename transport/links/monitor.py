@@ -4,8 +4,6 @@ ZeroMQ reports accepted and ended connections as *events* on a socket of their o
 while the queue of that socket is full, so the events have to be read before a bind and before the monitor is closed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import logging

@@ -11,8 +11,6 @@ descriptor 9 as number 1, and its frames get number 2. It ends, and another one 
 A frame with number 2 that was still queued is now refused.
 """
 
-from __future__ import annotations
-
 from itertools import count
 
 from transport.links.unread import own_end_of, peer_of

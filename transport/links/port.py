@@ -5,8 +5,6 @@ port (acceptor.py). If it refused connections for a moment, all other servers wo
 socket keeps the port open during the handover, so connections that arrive meanwhile just wait.
 """
 
-from __future__ import annotations
-
 import errno
 import socket
 from typing import TYPE_CHECKING

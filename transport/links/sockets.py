@@ -28,8 +28,6 @@ them after each read, and within 50 ms after each send. `zmq.asyncio` would read
 waiting.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 

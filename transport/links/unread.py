@@ -10,8 +10,6 @@ from a connection with what the listener has taken, and drops the clients with t
 at a descriptor that belongs to ZeroMQ.
 """
 
-from __future__ import annotations
-
 import os
 import socket as net
 from _socket import SocketType

@@ -8,8 +8,6 @@ A caller that has begun the greeting is logged with its host. The command line g
 busy server may miss all of them. So three unexplained failures in a second, with silence around them, are logged too.
 """
 
-from __future__ import annotations
-
 import asyncio
 from math import inf
 from typing import Final

@@ -19,8 +19,6 @@ for a system's name where they can, and fall back on what the standard library h
 - users.py: users, and who may read a file; owners.py: the user at the other end of a loopback connection
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from typing import Final

@@ -12,8 +12,6 @@ Only some times are measured by it:
 The timers of an event loop stand still in sleep. So the next callback that runs checks what is due by this clock.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable

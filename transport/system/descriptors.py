@@ -1,7 +1,5 @@
 """Which descriptors are open, and what is behind them.  Linux names each in /proc; macOS only lists them."""
 
-from __future__ import annotations
-
 import os
 import socket as net
 import stat

@@ -4,8 +4,6 @@ A lock belongs to an *opening* of a file, which POSIX calls an open file descrip
 shared by all copies of its descriptor.  So two openings exclude each other even within one process.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import struct

@@ -7,8 +7,6 @@ Recent kernels attach a filter to a TCP socket only for a process with CAP_NET_A
 TTL, though. The highest minimum discards all ordinary packets, because systems send them with a TTL of 64 or 128.
 """
 
-from __future__ import annotations
-
 import ctypes
 import socket as net
 import struct

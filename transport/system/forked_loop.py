@@ -8,8 +8,6 @@ asyncio has no public way to do that, hence the private attributes.
 The new descriptors take over the old numbers, because the signal module writes to the wake-up socket by its number.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import selectors

@@ -14,8 +14,6 @@ the worker waits for it for ever. So Quorate leaves no thread there (`is_uwsgi_m
 the hooks.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import weakref

@@ -6,8 +6,6 @@ read it. An inherited descriptor would not reach processes that are spawned, and
 handler.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from contextlib import suppress

@@ -7,8 +7,6 @@ waits during a fork goes on in the parent only, as a thread does.
 work alike with and without gevent. A *hub* is gevent's event loop in one thread.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

@@ -1,7 +1,5 @@
 """The addresses of this host's network interfaces."""
 
-from __future__ import annotations
-
 import socket as net
 from collections import defaultdict
 from contextlib import suppress

@@ -6,8 +6,6 @@ alone, and its default loop has neither `add_reader` nor `add_signal_handler`.
 This module hides those differences. For example, `add_reader` falls back on a thread that waits for the sockets.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

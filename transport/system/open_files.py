@@ -4,8 +4,6 @@ A child must not inherit the high limit, because programs that use select() fail
 programs close every possible descriptor as they start.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -3,8 +3,6 @@
 A server without a key uses this to let in only its own user and root. sock_diag(7) describes the netlink messages.
 """
 
-from __future__ import annotations
-
 import os
 import socket as net
 import struct

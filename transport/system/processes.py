@@ -8,8 +8,6 @@ psutil answers.  The helper processes of `quorate run` and `quorate lock` import
 Every import costs them memory, so keep the imports at the top few.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import signal

@@ -1,7 +1,5 @@
 """The limit of open files, and a file in memory.  Windows can import this module, but not use it."""
 
-from __future__ import annotations
-
 import atexit
 import logging
 import os

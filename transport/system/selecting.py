@@ -1,7 +1,5 @@
 """Waiting for sockets without an event loop.  Under gevent it blocks the real thread."""
 
-from __future__ import annotations
-
 import select
 from collections.abc import Collection
 from typing import Any

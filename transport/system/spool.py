@@ -9,8 +9,6 @@ behind, the oldest lines are dropped, and a warning later says how many. The lin
 operators' changes, have a separate backlog. At the exit, `drain` waits for the rest.
 """
 
-from __future__ import annotations
-
 import atexit
 import io
 import os

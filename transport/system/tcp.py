@@ -4,8 +4,6 @@ Only Linux tells how many bytes a connection has moved, and ends one whose data 
 Elsewhere, and under gVisor, the counts are 0, and heartbeats and time-outs have to do.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import socket as net

@@ -1,7 +1,5 @@
 """Single keys from a terminal.  Windows has no termios, and its select() takes only sockets."""
 
-from __future__ import annotations
-
 import os
 import select
 import sys

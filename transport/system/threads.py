@@ -1,7 +1,5 @@
 """Waiting for locks and for the end of a thread, and a hook that runs before Python shuts its thread pools down."""
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable

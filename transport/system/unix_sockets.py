@@ -1,7 +1,5 @@
 """Unix sockets that need no place in a data directory.  Windows has none."""
 
-from __future__ import annotations
-
 import _socket
 import os
 import select

@@ -1,7 +1,5 @@
 """Users, and who may read a file.  Windows has no numbers for users, and keeps rights in lists, not in modes."""
 
-from __future__ import annotations
-
 import os
 import stat
 from importlib import import_module

@@ -5,8 +5,6 @@ them out.  Only the lines of denied attempts have a rate limit, because anybody 
 applies to each caller separately.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import re

@@ -7,10 +7,8 @@
    in PERIOD_S, which says how many were left out. Debug lines are never left out: only those who ask for them get them.
 3. In a program without a handler, no line waits for the reader of stderr.
 
-Where the lines go is decided in quorate/settings/log_setup.py and actors/gateway/operations/log_tap.py.
+Where the lines go is decided in quorate/settings/log_setup.py and actors/edge/gateway/operations/log_tap.py.
 """
-
-from __future__ import annotations
 
 import logging
 import os

@@ -4,8 +4,6 @@ A request carries its parent spans as texts (`Parents`). Each is a W3C tracepare
 offset `STATE_AT` on. `as_parents` writes such texts, and `begin` reads one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar

@@ -5,8 +5,6 @@ A request names the spans on whose behalf it is made, so that a server's spans j
 (spans.py).
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from contextvars import ContextVar

@@ -7,8 +7,6 @@ Python evaluates an annotation only when its class is complete. A field or a met
 the type `date` from all annotations of the class, and not only from the later ones. `unhide_types` undoes that.
 """
 
-from __future__ import annotations
-
 import builtins
 import inspect
 import re

@@ -7,8 +7,6 @@ The other functions inspect MessagePack without decoding all of it. They recogni
 first item of its array, or count the values in it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final, overload
 

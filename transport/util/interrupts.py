@@ -5,8 +5,6 @@ calls look like that code's own. Only the stack shows the difference. Reading th
 functions only where you would otherwise raise or handle an error.
 """
 
-from __future__ import annotations
-
 import inspect
 from dis import opmap
 from traceback import walk_tb

@@ -3,8 +3,6 @@
 On 3.14, each of the types is an empty tuple here, for which `isinstance` and `issubclass` are always false.
 """
 
-from __future__ import annotations
-
 import builtins
 import types
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Paths as users write them: a leading ~, stray quotes, and detecting that a file has changed."""
 
-from __future__ import annotations
-
 import os
 
 

@@ -1,7 +1,5 @@
 """What messages call this program and its manual, in an installed package and in a checkout."""
 
-from __future__ import annotations
-
 from typing import Final
 
 IS_INSTALLED: Final = __name__.startswith("quorate.")

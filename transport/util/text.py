@@ -3,8 +3,6 @@
 It also reads TOML with advice on its errors, and formats sizes and durations for people.
 """
 
-from __future__ import annotations
-
 import re
 import tomllib
 import unicodedata

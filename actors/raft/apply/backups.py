@@ -12,8 +12,6 @@ snapshot, which can be read only once and in order. The `next` of a page is the 
 the end.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -1,8 +1,8 @@
 """Turns the store's changes since a revision into frames for the backup target's log.
 
-The *shipper* (actors/backups/shipper.py) regularly asks Raft for a *cut*, which is the changes since the revision that
-it has. A cut consists of frames. A *frame* leads from one revision to a later one, and has the last record of each key
-that changed in between, or None for a removed key. A *record* is a value with its metadata. A *break* is a frame
+The *shipper* (actors/edge/backups/shipper.py) regularly asks Raft for a *cut*, which is the changes since the revision
+that it has. A cut consists of frames. A *frame* leads from one revision to a later one, and has the last record of each
+key that changed in between, or None for a removed key. A *record* is a value with its metadata. A *break* is a frame
 without changes, which says that they are not available, and leaves a gap in the target.
 
 Frames are made from the store's *history*, the recent changes that it keeps for watches, so shipping adds no work to a
@@ -13,8 +13,6 @@ many small frames, because each frame is copied several times on its way to the 
 This file has the messages, and then `ChangeCapture`, which makes the cuts. A *sweep* is a large delete that is still in
 progress.
 """
-
-from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import partial

@@ -25,7 +25,7 @@ from transport.util.decoding import decoder
 SERVERS_MAX = 64
 
 Seal: TypeAlias = Literal["", "held", "closed", "saved"]
-"""How far a cluster has come in ending with a final backup (actors/backups/final.py). Any seal stops all commands.
+"""How far a cluster has come in ending with a final backup (actors/edge/backups/final.py). Any seal stops all commands.
 
 "" means that the cluster is not sealed. With "held", the cluster still has the ownership lease at its backup target.
 With "closed", it may have released the lease, so another cluster may have taken its place. "saved" is like "closed",
@@ -89,7 +89,8 @@ class Configuration(Struct, frozen=True, omit_defaults=True, dict=True):
     """The dispute that stands, if any. It is kept here so that it survives restarts and elections, and reaches new
     servers."""
     restoring: bool = False
-    """Whether this new cluster has yet to restore its target's backup, if there is one (actors/raft/restoring.py)."""
+    """Whether this new cluster has yet to restore its target's backup, if there is one
+    (actors/raft/store/restoring.py)."""
     seal: Seal = ""
     """The seal takes effect when its entry is appended, so no log has a command after it."""
 

@@ -8,7 +8,7 @@ A server's *limit* is the memory of its container or machine. Two figures say ho
 *budget* is computed: it is what the data may take by rule 2. The *margin* is measured: it is the memory that is still
 free, apart from a small reserve. The *room* is how much more the data may take by both.
 
-1. The store counts the memory of its data (storage/growth.py). The count follows writes and deletes at once.
+1. The store counts the memory of its data (storage/usage/growth.py). The count follows writes and deletes at once.
 2. A server's budget is what is left of its limit after other processes, the server itself, and its working memory
    (gauge.py), divided by `PEAK_FACTOR` to leave space for the store's peaks. Of several limits, the tightest counts.
 3. The margin is the last safeguard: the store also has no room when the margin is used up, whatever the cause.
@@ -24,8 +24,6 @@ unless it is exempt and still has a margin. A full store has an *overdraft*, a s
 jobs and for keys with a lease, so that work which is under way can finish.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from math import inf
 from typing import Final
@@ -33,7 +31,7 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
-from storage.growth import Growth
+from storage.usage.growth import Growth
 from transport.wire import message
 
 PEAK_FACTOR: Final = 1.75

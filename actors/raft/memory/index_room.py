@@ -1,7 +1,7 @@
 """Decides whether a leader accepts the definition of a new index. Nothing stops a build, so the whole index must fit.
 
 The new index has to fit beside the indexes that are still being built, and beside those whose definitions are in the
-log but not applied yet. Their sizes are estimated from samples of the rows (storage/index_growth.py).
+log but not applied yet. Their sizes are estimated from samples of the rows (storage/usage/index_growth.py).
 
 An index that a call needs now may take all the room that is left. An index is *optional* if a program defines it ahead
 of its use, as it does at a deploy. An optional index has to leave room for writes, because a deploy alone must never
@@ -14,8 +14,8 @@ from math import inf
 from typing import Final, NamedTuple
 
 from actors.raft.core.core import RaftCore
-from storage.index_growth import new_indexes, unbuilt_index_bytes
 from storage.kv.state.keyspace import Keyspace
+from storage.usage.index_growth import new_indexes, unbuilt_index_bytes
 from transport.telemetry.logs import logger
 from transport.util.text import amount
 

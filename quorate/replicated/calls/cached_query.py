@@ -16,8 +16,6 @@ A *generation* is the cache's present contents, which are all true at the genera
 asking the server until `fresh_until`, which is a few milliseconds after the server last answered.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from quorate.client import Client

@@ -18,8 +18,6 @@ the program's other functions. It enters neither a library nor a replicated meth
 because no reading of code can tell what a program meant.
 """
 
-from __future__ import annotations
-
 import dis
 import pickle
 import sysconfig

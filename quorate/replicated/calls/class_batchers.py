@@ -10,8 +10,6 @@ handed back or moved. After an instance has caused trouble, `keep_apart` sends i
 An instance is named by its *scope*, which is the prefix of its keys.
 """
 
-from __future__ import annotations
-
 from time import monotonic
 from typing import Any, Final
 

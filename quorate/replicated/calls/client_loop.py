@@ -6,8 +6,6 @@ greenlet or other loop. Blocking code writes `wait_for(submit(client, work))`, a
 raises Unreachable instead of hanging when the client is closed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future

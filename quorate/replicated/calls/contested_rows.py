@@ -11,8 +11,6 @@ of them. A `Range` is a pair `(start, end)` of stored keys, without `end` itself
 These are estimates, and a wrong one does not change what is committed.
 """
 
-from __future__ import annotations
-
 from quorate.replicated.calls.call import MethodCall
 from quorate.replicated.transactions.read_requests import ReadRequest
 from quorate.replicated.transactions.transaction import Transaction

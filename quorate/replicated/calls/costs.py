@@ -13,8 +13,6 @@ A query on a fast path has no batch, and so no meter. The runner calls `check_fa
 is counted or traced must not take a fast path (`is_observed`).
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress

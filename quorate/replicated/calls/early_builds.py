@@ -20,8 +20,6 @@ The checks run on the client's loop, once the class has passed its schema check.
 the index that it needs.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
@@ -374,7 +372,8 @@ async def _define(client: Client, index: StoredIndex) -> None:
     just been deleted.
 
     Keep the form of this commit: it has a count, and requires only its first written key to be absent. The leader tells
-    from that form that no call needs the index yet, and may then refuse it to save room (storage/index_growth.py).
+    from that form that no call needs the index yet, and may then refuse it to save room
+    (storage/usage/index_growth.py).
     """
     start, end, is_reversed, limit = index.table, prefix_end(index.table), False, 1
     answer = await _fetch(client, Fetch(keys=[], pages=[(start, end, is_reversed, limit)], counts=[]))

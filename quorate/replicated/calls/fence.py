@@ -16,8 +16,6 @@ end. `end` wakes the work's threads that are blocked in `wait_while_held` or `wa
 fence into other threads, which do not inherit `FENCE`.
 """
 
-from __future__ import annotations
-
 import inspect
 import os
 from collections.abc import Awaitable, Callable, Iterator

@@ -22,8 +22,6 @@ method must not go on without its row, so the error takes a detour:
    and raises the error to the caller.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Sequence
 from contextvars import Context, copy_context

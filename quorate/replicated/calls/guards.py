@@ -9,8 +9,6 @@ A consumer's *claim* on the job that it handles guards the handler's calls in th
 a caller.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 

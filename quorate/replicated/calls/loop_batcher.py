@@ -11,8 +11,6 @@ No task has a timer of its own. One timer rings while any call is open (`_tick`)
 a new driver if the permit of the old one has expired.
 """
 
-from __future__ import annotations
-
 import asyncio
 from time import monotonic
 from types import MethodType

@@ -28,8 +28,6 @@ This file keeps `fresh_until` and `written` up to date, and cached_query.py chec
 Only bytes are cached, and each run decodes its own objects, so a caller may change what it gets.
 """
 
-from __future__ import annotations
-
 from _thread import RLock
 from bisect import bisect_left, bisect_right, insort
 from collections import OrderedDict, deque

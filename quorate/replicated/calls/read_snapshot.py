@@ -10,8 +10,6 @@ it opens the view unless it has it. So both the leader and the *local* server, o
 Correctness depends on neither, because a revision names the same state on every server.
 """
 
-from __future__ import annotations
-
 import secrets
 from contextlib import suppress
 from time import monotonic

@@ -5,8 +5,6 @@ table to a server now and then. costs.py calls `count_call` at the end of each c
 query on a fast path has no `MethodCall`, so runner.py counts it by itself, with `names_of` and `rows_read`.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from urllib.parse import unquote
 

@@ -17,8 +17,6 @@ An exception from a signal can skip any line here, also one that would wake a th
 every sleep has a timeout. Under gevent, all that is said of threads holds for the greenlets of one hub.
 """
 
-from __future__ import annotations
-
 import _thread
 import os
 import threading

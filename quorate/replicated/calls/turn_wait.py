@@ -17,8 +17,6 @@ This file only computes. The loser (contention.py) calls `pause`, sleeps, polls,
 and `note_poll`, until `pause` or `note_poll` ends the wait.
 """
 
-from __future__ import annotations
-
 from time import monotonic
 from typing import Final, NamedTuple
 

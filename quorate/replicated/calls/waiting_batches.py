@@ -9,8 +9,6 @@ Several threads use a `WaitingBatch` without a lock, and a signal's handler may 
 move from one collection to another within a single `extend`, which runs no Python code and cannot be interrupted.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from contextlib import suppress

@@ -1,6 +1,6 @@
 """Takes the fields that a class has dropped out of a row's JSON.
 
-A field that a record no longer declares normally stays in the store (unknown_fields.py). With
+A field that a record no longer declares normally stays in the store (unknown/unknown_fields.py). With
 `dropped=["users.phone"]`, the row `{"name":"Ann","phone":"1"}` is instead written back as `{"name":"Ann"}`.
 
 The class's *shape* (shapes.py), which describes all its types, leads the way through the JSON. So a key of a dict, or a
@@ -11,8 +11,6 @@ fields are called "0", "1" and so on, and `place_of` turns a field's name into t
 
 `check_dropped` refuses a mistaken path when the class is declared, and a `Dropper` then works on each row.
 """
-
-from __future__ import annotations
 
 from typing import Any
 

@@ -13,8 +13,6 @@ In this file, a `record` is not an object but msgspec's *description* of a class
 msgspec does not look into a Pydantic model, so `_model_field` describes its fields in the same way.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import date, datetime

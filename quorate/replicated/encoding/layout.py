@@ -13,8 +13,6 @@ by SEPARATOR, so ("a b", "c") becomes "a%20b#c". A `kind` is the class of a key,
 At the end, `field_of` and `rows_named` go the other way, and name a stored key's field for messages.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Sequence

@@ -9,8 +9,6 @@ the entries of the stored JSON (`raw`) with those of the JSON that the class wou
 An `IndexLayout` stands for one index, and its definition has a *part* for each indexed field.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import lru_cache
 from typing import Any

@@ -11,8 +11,6 @@ For a list of users, the first column is the users. Saving them yields one colum
 of `tags` yields a column of all their items. A *group* is the objects of one class in a column.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 from functools import lru_cache

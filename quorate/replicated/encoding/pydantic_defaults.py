@@ -7,8 +7,6 @@ all such rows share one list.
 We cannot correct the class, because Pydantic needs those objects for its subclasses. So we correct the decoded records.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import sys
 from collections.abc import Callable, Hashable, Iterable

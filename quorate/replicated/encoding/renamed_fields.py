@@ -13,8 +13,6 @@ The hard case is a union, whose members may need different renames. If a *tag* s
 them apart, each member gets a plan of its own. Otherwise one plan has to suit all of them, or the class is refused.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple

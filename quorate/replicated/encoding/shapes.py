@@ -17,8 +17,6 @@ An enum or a `Literal` is a "union" of "member" types, each of which has its val
 makes a shape by walking the annotations, and the functions after it list the fields of each kind of record.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Collection, Iterable, Iterator, Mapping, Set
 from enum import Enum

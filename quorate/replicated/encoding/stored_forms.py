@@ -21,8 +21,6 @@ serializers of a `datetime` get these orders:
     encrypts it anew       another text each time       none, so `order_of` raises UnindexableError
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from contextlib import suppress

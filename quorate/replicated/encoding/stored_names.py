@@ -8,8 +8,6 @@ it. That is why the record `User` is called "users" above. Here, `record` is alw
 of the dotted parts of a path.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any, get_origin
 

@@ -14,8 +14,6 @@ A path is a chain of tuples that ends at the root. Here, `back` is the `User` as
 The tuples are plain ones, because one is made for each part of each row that is written.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import Any
 

@@ -20,8 +20,6 @@ The polls of one instance are in a `_ScopeFeed`, and follow these rules:
 All of this runs on the client's loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, OrderedDict
 from collections.abc import Iterable, Iterator

@@ -13,8 +13,6 @@ Pages and counts go through `_answer`, which also fetches those that the query's
 A failed fetch raises `FetchFailed`, which the query cannot catch by accident. stale.py then starts over or gives up.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial

@@ -9,8 +9,6 @@ So `listen` passes its fetch to `note_start`, and quorate/replicated/bookmarked_
 futures from `starts_of`.
 """
 
-from __future__ import annotations
-
 from concurrent.futures import Future
 from contextvars import ContextVar
 from typing import Any, Final

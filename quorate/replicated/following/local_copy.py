@@ -14,8 +14,6 @@ keeps its recent changes, and applies them to such an answer first.
 All of this runs on the client's loop, except that other threads read `view`, set `is_used` and call `keep`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable

@@ -16,8 +16,6 @@ Transactions pass keys as texts, while the rows are kept under bytes. A *span* i
 *sort key* is an entry of an index, as a text that sorts like the indexed values.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable
 from copy import copy

@@ -16,8 +16,6 @@ A new listener has the position "", for which `fetch` reads only the topic's las
 The requests run on the client's loop. Listeners read `head` and call `messages_after` from any thread.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from collections.abc import Iterable, Mapping

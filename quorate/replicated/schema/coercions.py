@@ -14,8 +14,6 @@ model, so `_of_schema` goes on in the model's *core schema*, which is the tree o
 value. Both yield pairs of a place and a how.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from enum import Enum, Flag
 from hashlib import sha256

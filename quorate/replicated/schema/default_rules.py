@@ -15,8 +15,6 @@ with `ask_factory` puts off its call until such a row is found. There are four c
 text of a finding's `change` is hashed into the id that users have in `accept=`, so it must never be reworded.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any

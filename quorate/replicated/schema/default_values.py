@@ -8,8 +8,6 @@ A default is handled as a *tree*, which is its decoded JSON. Any part of it can 
 The digests are a stored format.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from contextlib import suppress

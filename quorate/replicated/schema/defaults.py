@@ -19,8 +19,6 @@ Each default has a *place*: "title" for a field of the class itself, and "users.
 *record*, such as a dataclass, that the class's shape calls "users".
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping

@@ -13,8 +13,6 @@ A field that the class no longer declares is *removed*, and its values stay stor
 errors in that list, such as "users.phnoe", which would silently drop nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from difflib import get_close_matches
 

@@ -12,8 +12,6 @@ class's `field`, "users", and ends with the `key` "phone" in a `record`, which i
 The text of a finding's `change` is hashed into the id that users have in `accept=`, so it must never be reworded.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from quorate.replicated.encoding.shapes import RecordShape

@@ -10,8 +10,6 @@ If `age: int | None` becomes `age: int` in the rows of `users`, the finding has 
 The advice that several checks give is in this file too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from enum import StrEnum
 from hashlib import sha256

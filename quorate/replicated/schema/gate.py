@@ -23,8 +23,6 @@ more job: after a program's first write, `note_writes` adds its class to that li
 something to be compared with.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection
 from concurrent.futures import Future

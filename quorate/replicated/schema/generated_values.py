@@ -7,8 +7,6 @@ take it to be generated, and tomorrow's release is not refused for a changed def
 A *tree* is decoded JSON, in which a date or a UUID is a text.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from contextlib import suppress

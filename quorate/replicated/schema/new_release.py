@@ -9,8 +9,6 @@ next class:
 - `places` pairs each field of A with the same field of the class (places.py).
 """
 
-from __future__ import annotations
-
 from quorate.replicated.encoding.shapes import Shape
 from quorate.replicated.schema.class_schema import ClassSchema
 from quorate.replicated.schema.places import Place, declares, paired_places

@@ -2,11 +2,9 @@
 
 A stored field stays in its row until the class drops it. If a validator turns `name` into `first` whenever a row has a
 `name`, a new `first` would not read back, so the command that assigns it is refused
-(quorate/replicated/encoding/merged_rows.py). To tell the user before that, we put each old field of the samples beside
-what the class writes, and ask the same question.
+(quorate/replicated/encoding/unknown/merged_rows.py). To tell the user before that, we put each old field of the samples
+beside what the class writes, and ask the same question.
 """
-
-from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -14,7 +12,7 @@ from itertools import product
 from typing import Any
 
 from quorate.replicated.encoding.json_trees import parse
-from quorate.replicated.encoding.owner_errors import ADVICE_FOR_CONVERSIONS
+from quorate.replicated.encoding.unknown.owner_errors import ADVICE_FOR_CONVERSIONS
 from quorate.replicated.encoding.values import to_json
 from quorate.replicated.schema.class_schema import ClassSchema
 from quorate.replicated.schema.findings import Harm, SchemaFinding

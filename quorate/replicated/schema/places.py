@@ -11,8 +11,6 @@ to a field of a *record*, such as a dataclass. If the rows of `users` change fro
     users.age      None       int
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

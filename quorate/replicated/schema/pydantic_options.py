@@ -4,8 +4,6 @@
 model, such as "val_json_bytes=base64", counts for each of its fields. The texts are a stored format.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from datetime import date, time, timedelta

@@ -15,8 +15,6 @@ union. An enum is a union of "member" types. A *record* is a dataclass or the li
 as an array.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from difflib import get_close_matches
 from functools import partial

@@ -7,8 +7,6 @@ refused must not take over from the old one in the first place. So these functio
 - Consumers, schedules and singletons wait for `until_schemas_checked` before they take any work.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from contextlib import suppress

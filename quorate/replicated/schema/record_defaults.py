@@ -6,8 +6,6 @@ Each of those libraries keeps its defaults in another way. If the rows of `users
 followed by the field's stored name.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple, get_origin

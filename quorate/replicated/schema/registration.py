@@ -20,8 +20,6 @@ same stored class, and each has its own series of entries. An entry of Quorate 0
 the code recognises it by its `reads`, which is None. A *place* names a default, as "users.role" does.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 

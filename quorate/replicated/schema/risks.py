@@ -5,8 +5,6 @@ true only if some row has None there. So the risk also has a predicate, which th
 and the finding counts only once a row *confirms* it. A change therefore passes when the rows have been prepared for it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from enum import Enum, auto
 from typing import NamedTuple

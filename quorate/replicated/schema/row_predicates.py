@@ -13,8 +13,6 @@ types, `of[-1]`, is that of its rows, and `of[0]` is that of a table's keys. A *
 dataclass, a Pydantic model or the like, and a *member* is one of an enum or a `Literal`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from contextlib import suppress

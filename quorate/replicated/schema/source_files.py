@@ -9,8 +9,6 @@ The files have a second use. `mentions` and the `spells_out` methods search thei
 source spells out is a constant, and is neither a secret nor random.
 """
 
-from __future__ import annotations
-
 import linecache
 import re
 import sys

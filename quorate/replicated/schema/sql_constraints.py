@@ -8,8 +8,6 @@ The second case is a `Table(unique=...)` on a field whose stored form the server
 serializer encrypts it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from types import UnionType
 from typing import Annotated, Any, Union, get_args, get_origin

@@ -1,7 +1,5 @@
 """The requests with which a check of a class (store_check.py) reads and writes the store, in all instances."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Collection, Iterator
 from contextlib import suppress
 from time import monotonic

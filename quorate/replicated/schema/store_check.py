@@ -12,8 +12,6 @@
    know yet is usually left out, and gate.py adds it after its first write.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from math import inf
 from typing import TypeAlias

@@ -10,8 +10,6 @@ The servers learn of an index from three kinds of key. Say that a release adds `
 An `IndexLayout` is an index as the class declares it, and a `StoredIndex` is that index in one instance.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

@@ -14,8 +14,6 @@ have in `accept=`, so it must never be reworded.
 `old` and `new` are one field as those two see it (places.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from typing import Any, Final

@@ -9,8 +9,6 @@ that users have in `accept=`, so it must never be reworded.
 "users", and its `name` is the key under which the registry has its enum's members.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import is_dataclass
 from functools import partial

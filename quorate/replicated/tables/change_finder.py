@@ -11,8 +11,6 @@ loop over all of them would be too slow. Two things make it quicker:
    reads them again. `Rows.still_held` gives the keys of the others.
 """
 
-from __future__ import annotations
-
 from itertools import compress
 from operator import is_, is_not
 from typing import Any

@@ -9,16 +9,14 @@ the end of the run. Such JSON is a *dump*, and the row is written if its two dum
     deleted it                  ABSENT             None
 
 `objects`, `before`, `displaced` and `was_deleted` matter only for *unknown fields*, which another release has stored
-and this one must write back (quorate/replicated/encoding/unknown_fields.py).
+and this one must write back (quorate/replicated/encoding/unknown/unknown_fields.py).
 """
-
-from __future__ import annotations
 
 from typing import Any
 
 from msgspec import Struct
 
-from quorate.replicated.encoding.decoded_parts import DecodedPart
+from quorate.replicated.encoding.unknown.decoded_parts import DecodedPart
 from quorate.replicated.encoding.values import ValueCodec
 
 

@@ -10,8 +10,6 @@ expires just before a request saves it.
 No server knows of the rule. Another program that lacks the declaration finds it in the registry, and creates no row.
 """
 
-from __future__ import annotations
-
 from datetime import timedelta
 from types import EllipsisType
 from typing import Any

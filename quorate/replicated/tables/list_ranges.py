@@ -10,8 +10,6 @@ attribute, and each text ends with "#". So that post has the sort keys `<index>/
 where the "s" marks a string. In an index on several attributes, `definition.list_at` is the position of the list.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Final
 

@@ -10,8 +10,6 @@ which a table hands to the query. `refusal` is an error that `Rows` raises at th
 written, so the command fails even if it catches the exception.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any

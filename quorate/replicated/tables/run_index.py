@@ -18,8 +18,6 @@ for each item. The index *misses* a row that the class reads with another value 
 of a new validator. Once a run `has_missed_rows`, its lookups check the decoded value of each row.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from heapq import merge
 from itertools import chain, filterfalse, groupby, islice

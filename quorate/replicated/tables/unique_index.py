@@ -17,8 +17,6 @@ with three exceptions:
 - Any number of rows may have None, as in SQL. `layout.counts_as_unique` is False for such a value.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from itertools import chain
 from typing import Any, TypeAlias

@@ -19,8 +19,6 @@ The method may never use a value that we come across, so we look only at what is
 SQLAlchemy flush its session and reload an expired object. We also bypass the methods of a subclass of `list` or `dict`.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress

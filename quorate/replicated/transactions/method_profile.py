@@ -8,8 +8,6 @@ The other fields belong to other shortcuts, and each names the file that uses it
 process, and all instances of the class share it.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Hashable, Mapping
 from typing import Any, Final
@@ -162,7 +160,7 @@ class MethodProfile:
         method generates, and a call that waits for its rows never has one otherwise. That is done once."""
         self.has_met_unknown_fields = False
         """Whether a run has read stored fields that this release does not declare. Later runs then track from their
-        start which record owns such fields (quorate/replicated/encoding/unknown_fields.py)."""
+        start which record owns such fields (quorate/replicated/encoding/unknown/unknown_fields.py)."""
         self.batched_calls = 1
         """How many more calls of a query must get by with one fetch before later calls skip the batch, and take the
         fast path in quorate/replicated/calls/single_fetch.py. That path raises the number again when it fails."""

@@ -11,8 +11,6 @@ The *source* is the state that the run reads, such as the rows that a client has
 `Transaction.split_at_offset` wraps it in a `SplitSource`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 

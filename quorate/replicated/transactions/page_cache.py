@@ -5,8 +5,6 @@ After a scan has brought the rows "a" and "c" as the whole range from "a" to "d"
 transaction then has to ask its source.
 """
 
-from __future__ import annotations
-
 from itertools import chain
 from operator import itemgetter
 from typing import Any, Final

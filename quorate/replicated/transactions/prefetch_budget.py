@@ -10,8 +10,6 @@ At each miss, `note_miss` comes first and then `reach`. Unless that is 0, prefet
 predictions (loops.py), and reports the result to `note_prefetch`.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from storage.kv.messages.commit_protocol import ROWS_READ_MAX

@@ -10,8 +10,6 @@ them at once in a further fetch. The `second_pages` of the ranges that it has br
 reads past the first page of one of them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable
 
 from quorate.replicated.transactions.read_requests import ReadRequest, is_long_scan, next_page

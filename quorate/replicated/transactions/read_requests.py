@@ -13,8 +13,6 @@ A range includes its start, but not its end. "0" is the character after "/", so 
 with "seats/". The False in a page means forwards. A range may lie in an index instead of a table (index_reads.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import islice
 from typing import Final, TypeAlias

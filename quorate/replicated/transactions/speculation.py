@@ -19,8 +19,6 @@ No caller ever sees the result of a wrong guess. A run that needs no commit is h
 guesses. `Speculation` makes the guesses of one run, and `RunHistory` links the runs of one call and holds them back.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Sequence
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, TypeAlias

@@ -7,8 +7,6 @@ fetched. This one reads the store's own data directly. It also does what the ser
 it defines and builds an index when a lookup first needs it, and applies the commit.
 """
 
-from __future__ import annotations
-
 from itertools import islice
 
 from quorate.replicated.encoding.index_layout import ScannedDefinition

@@ -7,8 +7,6 @@ leaves `added == ["c", "d"]` and `removed == ["b"]`. So the `growth` of the rang
 We keep these lists, so that a loop which inserts and counts compares each key with the store only once.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable
 

@@ -8,8 +8,6 @@ before `quorate run` kills the process.
 a grace period, and announces the end of that in a file. `grace_left_s` reads the file, and returns None before then.
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import os

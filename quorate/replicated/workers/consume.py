@@ -7,8 +7,6 @@ While consumers run, a SIGTERM that has no handler waits for their jobs. After t
 `release_sigterm` lets the signal end the process at once again.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from concurrent.futures import Future

@@ -5,8 +5,6 @@ due minutes. This file adds the seconds to those, and allows nicknames such as "
 wrap around, such as SAT-SUN.
 """
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_right
 from datetime import UTC, datetime

@@ -8,8 +8,6 @@ Django and asgiref, its bridge between coroutines and threads, are only looked u
 does not use them never imports them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Awaitable, Callable

@@ -10,8 +10,6 @@ replica. But one of the open web requests may wait for that job, and there may b
    has been empty, the next item is offered again.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from time import monotonic

@@ -19,8 +19,6 @@ also keep the job up to date for the code that may have to stop it:
   is how overdue.py knows which handlers are still running after their limit.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import threading

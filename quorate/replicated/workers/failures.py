@@ -15,8 +15,6 @@ A job's `item_name.failures` counts the item's earlier failed attempts. `may_hav
 command had an unknown outcome, and `is_over` once it has timed out, lost its item or been cut off by a stop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import sys

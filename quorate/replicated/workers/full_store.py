@@ -5,8 +5,6 @@ the consumer (consumers.py) *parks* the job, which means that it keeps renewing 
 After a pause, all refused items go back to their queue together, which costs them no attempt.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from math import inf

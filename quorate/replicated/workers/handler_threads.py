@@ -8,8 +8,6 @@ A program without an event loop may still have a coroutine as its handler. `join
 on a further thread, until it calls `leave_loop`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import queue
 from collections.abc import Callable, Coroutine

@@ -10,8 +10,6 @@ Either way, the handler runs in the context from `job.new_context()`, where its 
 still has its claim. The `executor` runs it on a thread or on a loop, and returns a pair of its value and its error.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Callable

@@ -8,8 +8,6 @@ To find what does not matter, we try to leave out each field and to sort each li
 still decodes to the same item. So this needs no rule for each kind of class.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any, Final
 

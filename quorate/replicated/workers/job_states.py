@@ -27,8 +27,6 @@ the consumer that the item has already waited for its turn.
 A job can lose its claim in any state, so its flag `is_over` records that separately.
 """
 
-from __future__ import annotations
-
 from typing import Final, Literal, TypeAlias, get_args
 
 State: TypeAlias = Literal["claimed", "alone", "on_thread", "returned", "timed_out", "parked"]

@@ -14,8 +14,6 @@ Three texts name a job:
 - Its `item_id` is the same for all attempts, so it shows whether an earlier attempt still runs (overdue.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Iterator

@@ -7,8 +7,6 @@ errors are their own. Like any chain, it can commit only while all its jobs have
 back at any time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from time import monotonic
 from typing import Any, Final, cast

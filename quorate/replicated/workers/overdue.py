@@ -11,8 +11,6 @@ A job with a time limit is listed in the process's `timed_runs` for as long as i
 attempt at an item that is still listed there is a *copy* of the new attempt.
 """
 
-from __future__ import annotations
-
 import os
 from time import monotonic
 from typing import Final

@@ -24,8 +24,6 @@ attempt begins, the TTL waits in `claims.longer_ttls_s`. Its key there is the it
 same for all attempts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

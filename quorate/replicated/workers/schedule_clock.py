@@ -4,8 +4,6 @@ Hosts' clocks differ, so a schedule asks the cluster. A reading costs a write an
 client wake at 03:00, they therefore share a clock, and those that wait for it together share one reading.
 """
 
-from __future__ import annotations
-
 import asyncio
 from math import inf
 from time import monotonic

@@ -1,7 +1,5 @@
 """What a schedule appends: a fixed item, or the result of a function of the due time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import datetime
 from inspect import isasyncgenfunction, iscoroutinefunction, isgeneratorfunction

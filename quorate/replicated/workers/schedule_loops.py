@@ -15,8 +15,6 @@ A process may run several schedules for one item, such as one for weekdays and o
 and the timetable has to know them, because it otherwise takes them for different releases of one schedule.
 """
 
-from __future__ import annotations
-
 import asyncio
 from concurrent.futures import Future
 from contextlib import suppress

@@ -16,8 +16,6 @@ its workers regularly, so a job that takes longer than a worker lives would begi
 a failed attempt.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from functools import partial

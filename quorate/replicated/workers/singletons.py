@@ -15,8 +15,6 @@ makes each of its commits check the lock. After `fence.end()`, the fence `is_ove
 at once.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import os

@@ -8,8 +8,6 @@ A program may never leave its `with consume(...)`, or call `stop`. So three kind
 - `_terminate` runs on a SIGTERM for which the program has no handler.
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import os

@@ -15,8 +15,6 @@ cannot be interrupted, so if one runs on, the program is released first.
 The module knows all consumers of the process, since they share the time that the process has left.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

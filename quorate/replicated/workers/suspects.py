@@ -13,8 +13,6 @@ ten items are *lost*, and nothing says which one is to blame. With `attempts=3`,
 The consumer (consumers.py) provides the slot in which a suspect runs, and claims.py makes the requests for the flag.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncIterator

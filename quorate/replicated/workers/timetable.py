@@ -29,8 +29,6 @@ copies of both keys where a release without the name expects them. It goes by th
 writes all four keys. So it can run beside both the release before it and the release that drops the former item.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime

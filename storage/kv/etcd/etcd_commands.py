@@ -1,7 +1,7 @@
 """What etcd's commands and queries (storage/kv/messages/etcd_protocol.py) do to the key-value store.
 
 The work of each is bounded: a large range is read in pages and deleted in steps, which the gateway joins
-(actors/etcd/store_client.py).
+(actors/web/etcd/store_client.py).
 
 `EtcdKv` looks up a handler by the request's type. A handler raises EtcdError before it changes anything, and that error
 becomes the result `Refusal`. Some requests are Quorate's own: they load keys from another store, raise the revision, or
@@ -20,8 +20,6 @@ Queues complicate this. A delayed or claimed item is *overdue* from its deadline
 no read or delete sees it meanwhile. So the item would outlive a delete of its queue. But an overdue item is dropped if
 a sweep covers it, and therefore even a small delete gets a sweep while there are such items.
 """
-
-from __future__ import annotations
 
 from collections.abc import Callable
 from operator import attrgetter

@@ -7,8 +7,6 @@ the end filter and sort the keys of a range.
 Some rules look odd, but they copy what etcd does, so that its clients get the same answers here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import islice
 from operator import attrgetter, eq, gt, lt, ne

@@ -5,14 +5,12 @@
    the store's records at once. The revision, the history, the leases and the indexes follow only at the commit.
 3. The keys that a transaction visits and the bytes of its answer are limited. If it exceeds a limit, or would put a
    duplicate into a unique index, the records are changed back. That happens alike on every server.
-4. A read at a given revision is checked but left empty, and the gateway fills it in (actors/etcd/store_client.py).
+4. A read at a given revision is checked but left empty, and the gateway fills it in (actors/web/etcd/store_client.py).
    Servers keep different amounts of history. But they all store the answer in the client's session, in case the command
    is sent again, so that answer must not depend on the history.
 
 The `check_` functions and `value_and_lease` also serve the single requests of etcd_commands.py.
 """
-
-from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from itertools import islice

@@ -5,8 +5,6 @@ one page of either rows or *groups*. A group is one line that stands for all key
 queue has a group for each state of its items.
 """
 
-from __future__ import annotations
-
 from typing import Final, Literal, TypeAlias
 
 from msgspec import Struct

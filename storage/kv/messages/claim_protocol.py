@@ -4,8 +4,6 @@ To take an item, a consumer sends a random *token*. The claim that it gets has t
 consumer later renews or ends it. A claim that is not renewed ends after `ttl_ms`, and its item returns to the queue.
 """
 
-from __future__ import annotations
-
 from typing import Final, Literal
 
 from msgspec import Struct

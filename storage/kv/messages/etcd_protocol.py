@@ -9,8 +9,6 @@ pages and steps, and commands move data between stores. The file ends with the e
 is a command, a query or a result, and three functions that look into a transaction.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from enum import IntEnum
 from typing import Final, TypeAlias
@@ -370,7 +368,7 @@ class DeleteStep(_Message, tag="e.step"):
 
 
 class RangeWatch(_Message, tag="e.watch"):
-    """Ask the gateway for the changes of a range after a revision (actors/gateway/data/watches.py)."""
+    """Ask the gateway for the changes of a range after a revision (actors/edge/gateway/data/watches.py)."""
 
     key: bytes
     range_end: bytes

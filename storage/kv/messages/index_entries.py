@@ -24,8 +24,6 @@ Commits are validated against entries, so every server must get the same ones fr
 Python and msgspec. That is why this module parses times and decimals itself, and has its own limits on depth and size.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re

@@ -14,8 +14,6 @@ prefix*, `…/~queue/outbox/`, holds its other items and its locators.
 The rules for these jobs are in storage/kv/state/keyed_jobs.py.
 """
 
-from __future__ import annotations
-
 import re
 from hashlib import sha256
 from typing import Final, NamedTuple

@@ -12,8 +12,6 @@ An unknown field is refused: a misspelt condition would otherwise be ignored.
 into dicts for JSON.
 """
 
-from __future__ import annotations
-
 import re
 from base64 import b64decode, b64encode
 from collections.abc import Iterable

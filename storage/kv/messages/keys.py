@@ -10,8 +10,6 @@ clients, HTTP and backups handle all keys without knowing of this. There are thr
   spelled as well, with the three bytes of each U+FFFD treated as stray bytes.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final, TypeAlias
 

@@ -32,8 +32,6 @@ Keys are text for clients and bytes in the store. A constant with `RAW_` in its 
 The store's commands use some of these patterns, so changing one would make old logs replay differently.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final, NamedTuple
 from urllib.parse import quote, unquote

@@ -18,8 +18,6 @@ encodings are stored formats. *Waiting items* are the delayed and claimed items 
 because they move to their queues by themselves when they are due.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Final, Literal, TypeAlias
 
 from msgspec import Meta, Struct

@@ -6,8 +6,6 @@ For example, the int 42 becomes "00000000000000000042". A negative int is "-" an
 before -1. The tuple ("a b", "c") becomes "a%20b#c".
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Final

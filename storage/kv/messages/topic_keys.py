@@ -11,8 +11,6 @@ The last id tells a quiet topic from a topic whose messages have expired. It is 
 so it outlasts `delete_instance`, and a listener also notices the messages that were deleted.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

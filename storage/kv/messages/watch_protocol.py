@@ -13,7 +13,7 @@ from transport.util.decoding import Decode, decoder
 
 
 class RawWatch(Struct, tag="raw_watch", array_like=True, frozen=True):
-    """A watch of this server's feed (actors/etcd/feed.py), answered with `KeyChanges` or etcd's `Refusal`.
+    """A watch of this server's feed (actors/web/etcd/feed.py), answered with `KeyChanges` or etcd's `Refusal`.
 
     after: the watch waits for changes of the span after this revision.
     until: if not 0, it is also answered when the history has no change of the span up to this revision.

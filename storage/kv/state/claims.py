@@ -35,8 +35,6 @@ say what a consumer can have. `keys.records` shows them, so it says whether a ke
 made at `keys.revision + 1`, which then becomes the store's revision.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Sequence
 from functools import lru_cache

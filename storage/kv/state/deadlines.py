@@ -13,8 +13,6 @@ The log's time means nothing to another cluster, so a backup has the time left. 
 1970, and the item returns to its queue at once.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from storage.kv.messages.layout import WAITING_KEY

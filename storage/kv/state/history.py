@@ -30,8 +30,6 @@ The history also carries the frozen copies of the store that paged reads and lon
 `advance` drops those that are no longer read.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_right
 from collections import deque

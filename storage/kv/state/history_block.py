@@ -14,8 +14,6 @@ A block goes through these stages:
 3. To save memory, the history may have a full block `shed` its column `after`, and `pack` its column `before`.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left
 from collections import deque

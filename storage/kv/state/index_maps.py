@@ -18,8 +18,6 @@ An index is named by the store's key that holds its definition. `_closed` has th
   it is written back to `_closed`. A large index stays in `_changed` instead, for as long as it exists.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator
 from struct import Struct

@@ -32,8 +32,6 @@ The notes are a `KeyNotes`:
 `keys` is the store's `Keyspace`, and a `queue` is the prefix of its ready items.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from storage.kv.messages.job_keys import NO_NOTES, KeyNotes, Locator, locator_key, tag_in

@@ -26,8 +26,6 @@ A *frozen view* is a copy of the records that shares their memory. It lets a pag
 history has dropped its revision (read_views.py).
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import nullcontext

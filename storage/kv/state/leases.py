@@ -10,8 +10,6 @@ An *epoch* lasts from one restore or recovery to the next. A lease of an earlier
 more TTL, and cannot be renewed. A lease's *owner* is the client with limited rights that it was granted to.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import Counter
 from collections.abc import Iterable, Iterator

@@ -14,8 +14,6 @@ a page lie *beside* that page, and a *run* is a page's current pairs merged with
 The map itself writes to `hot` and keeps the counts. A `number` is the position of a page in `pages`.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping

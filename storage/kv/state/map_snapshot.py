@@ -16,8 +16,6 @@ Servers divide the same pairs differently among blocks, dicts and pages. So when
 *digest*, they do not hash these bytes, but those of `compared_pairs` and `compared_timers`.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections import deque
 from collections.abc import Iterator

@@ -17,8 +17,6 @@ hide the other 744, and the cutoff returns to 0 when the last one is gone. The *
 server's history knows.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Collection, Iterable, Iterator
 from itertools import takewhile

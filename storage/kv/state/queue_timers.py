@@ -14,8 +14,6 @@ A queue is named by the prefix of its waiting items, `replicated/CLASS/INSTANCE/
     entry   QUEUE  DEADLINE  REST_OF_KEY
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 from itertools import islice

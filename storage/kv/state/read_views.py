@@ -10,8 +10,6 @@ replicated class uses `CallViews`, where a random number, the *reader*, names th
 at any time, so both drop a view that nobody has read for a while.
 """
 
-from __future__ import annotations
-
 from attrs import define
 
 from storage.kv.state.overdue import View, view_of

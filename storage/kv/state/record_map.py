@@ -12,8 +12,6 @@ A record has a deadline if its first byte is IS_TIMED. A key is *overdue* if its
 has taken. Its deadline is usually in the log's time, and is stored as a number above all wall times.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Mapping, Sequence

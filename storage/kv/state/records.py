@@ -17,8 +17,6 @@ Level 1 (storage/levels.py) had no versions, and writes the form "first" for eve
 simply read as version 1, so they need no rewrite, and all servers agree on the versions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from struct import Struct, error
 from typing import Final

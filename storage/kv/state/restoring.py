@@ -19,8 +19,6 @@ is told of each change in an `~index/` folder anyway, and then resets the cache.
 An `instance` is the prefix of its keys, `replicated/CLASS/INSTANCE/`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final, NamedTuple
 

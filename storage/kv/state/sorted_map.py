@@ -27,8 +27,6 @@ sum of their weights is its `_hot_bytes`. `_charged` is what the map has taken f
 A block's `number` is its position in `_blocks`. It changes when an earlier block is split or joined.
 """
 
-from __future__ import annotations
-
 import weakref
 from bisect import bisect_left, bisect_right, insort
 from collections import OrderedDict
@@ -155,7 +153,8 @@ class SortedMap:
         return packed + unpacked
 
     def packing(self) -> tuple[float, float]:
-        """Two ratios by which storage/sizes.py divides `memory` among the tables. The cases are those of `memory`.
+        """Two ratios by which storage/usage/sizes.py divides `memory` among the tables. The cases are those of
+        `memory`.
 
         The first ratio is the memory that counts for a byte which is not packed. The second is the number of such bytes
         for each byte in the pages, or 0 if their memory is not estimated from how well the pages compress.

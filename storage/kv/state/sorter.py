@@ -12,8 +12,6 @@ output.
 Bare keys sort and pack much quicker than pairs, so only the values that differ from the usual one are kept.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import deque
 from heapq import heappop, heappush

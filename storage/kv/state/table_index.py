@@ -16,8 +16,6 @@ the sorter's position directly, and passes the others to the sorter.
 A *tree* is a row's decoded JSON. An index's `table` is the prefix of its rows, and its `key` holds its definition.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from operator import add
 from typing import Final, NamedTuple

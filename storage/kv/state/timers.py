@@ -10,8 +10,6 @@ There are two clocks. Most deadlines are a *wall time*, which is the time of day
 so is above every wall time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
 

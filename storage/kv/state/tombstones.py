@@ -8,8 +8,6 @@ happened, but never hide one. For example, the removals of "a1" at revision 5 an
 one row ("a1", "a9", 7).
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable
 from itertools import pairwise

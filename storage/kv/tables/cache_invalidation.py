@@ -13,8 +13,6 @@ Each history has a random id, which the client sends back. Another id means anot
 this history cannot vouch for. The history reaches back to its `floor`.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from storage.kv.messages.commit_protocol import CacheFetch, CacheFetched, Fetched

@@ -18,8 +18,6 @@ A job can have a *key*, which shows as a *tag* in its item's name. A new job rep
 is *blocked* while another job with that key runs. A blocked job is stored as a delayed item.
 """
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_left
 from collections.abc import Iterator

@@ -17,8 +17,6 @@ a *tag* with the digest of the job's key.
 such as that of a delayed item, or None for no job.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from storage.kv.messages.commit_protocol import ROWS_WRITTEN_MAX, Commit, KeyedCommit, Write, appended_key

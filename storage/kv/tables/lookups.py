@@ -20,8 +20,6 @@ The module also serves reservations, which need the virtual keys that a commit w
 range (`first_sort_key`). And it answers a client's search for duplicates in an index (`first_duplicates`).
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping
 from heapq import merge

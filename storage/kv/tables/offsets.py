@@ -7,8 +7,6 @@ The present map gives an estimate of where the page begins, and one exact count 
 the difference is walked, so the work depends on the changes since the revision, and not on the offset.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from itertools import islice
 

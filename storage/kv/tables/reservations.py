@@ -27,8 +27,6 @@ excludes its end. So the range of a single key ends at that key followed by NUL,
 that has stopped at that key. The range of a falling scan begins with the row at which the scan has stopped.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Collection, Iterable
 from contextlib import suppress

@@ -30,8 +30,6 @@ A key is *overdue* if its deadline has passed but it is not removed yet. Such a 
 first removes it with `keys.settle`. `keys.overdue_ms` is 0 while no key is overdue.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from heapq import merge
 from itertools import chain, groupby, islice

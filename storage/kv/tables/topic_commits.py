@@ -4,8 +4,6 @@ The store does this, because publishers would conflict if each had to read the t
 is an ordinary row that expires.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from storage.kv.messages.commit_protocol import ROWS_WRITTEN_MAX, TopicCommit

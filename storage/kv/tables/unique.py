@@ -19,8 +19,6 @@ An index is *ready* when its build has ended, which sets `next_row` to None. `vi
 have expired but are not removed yet.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from itertools import islice
 from typing import Final, NamedTuple

@@ -25,8 +25,6 @@ caches the keys of the rules, and `following_rules` the tables that are known to
 `are_rules_spread` to False makes the leader look through the instances again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -12,8 +12,8 @@ from typing import Any
 
 import aiohttp
 
-from actors.etcd.auth import end_of
-from actors.etcd.errors import UNAVAILABLE
+from actors.web.etcd.auth import end_of
+from actors.web.etcd.errors import UNAVAILABLE
 from quorate import Client
 from tests.etcd.servers import Message, encode
 from tests.support.cluster import Cluster

@@ -24,9 +24,9 @@ from math import inf
 
 from attrs import frozen
 
-from actors.backups import lease
-from actors.origin import TERMS
+from actors.edge.backups import lease
 from actors.server.survivor import ASK_TIMEOUT_S
+from actors.shared.origin import TERMS
 from storage.backup.encrypted_target import BackupKeyring, EncryptedTarget
 from storage.backup.encryption import HEAD_BYTES, decrypt, fingerprint_in, load_backup_key
 from storage.backup.file_format import BackupError, BackupReader

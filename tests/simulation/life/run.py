@@ -13,8 +13,8 @@ from zlib import crc32
 
 from attrs import evolve
 
-from actors.backups.auto_recovery import RESTART_S
 from actors.config import OWNERSHIP_S
+from actors.edge.backups.auto_recovery import RESTART_S
 from actors.raft.core.entries import CONFIGURATION
 from actors.server.survivor import FOLLOW_S
 from storage.backup.target import PATIENCE_S

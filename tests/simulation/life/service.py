@@ -12,7 +12,7 @@ from math import inf
 
 from attrs import evolve, frozen
 
-from actors.backups.recovery_point import TARGET_MAY_BE_AHEAD
+from actors.edge.backups.recovery_point import TARGET_MAY_BE_AHEAD
 from actors.raft.recovery import RecoveryError
 
 GRACE_S = 10.0

@@ -3,7 +3,7 @@
 import asyncio
 import tempfile
 
-from actors.backups.messages import BackupStatusRequest
+from actors.edge.backups.messages import BackupStatusRequest
 from actors.raft.core.messages import TransferLeadership
 from storage.backup.file_format import BackupReader
 from storage.backup.replay import replayed

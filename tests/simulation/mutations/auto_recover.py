@@ -2,14 +2,14 @@
 
 from unittest.mock import ANY, patch
 
-from actors.backups import auto_recovery, unshipped
-from actors.backups.auto_recovery import AutoRecoveryPlan
-from actors.backups.expiry import ExpiryWatch
-from actors.backups.lease import OwnershipLease
-from actors.backups.lease_messages import RecoveryOutlook
-from actors.backups.ownership import Ownership
-from actors.backups.unshipped import UnshippedWrites
 from actors.config import NodeConfig
+from actors.edge.backups import auto_recovery, unshipped
+from actors.edge.backups.auto_recovery import AutoRecoveryPlan
+from actors.edge.backups.expiry import ExpiryWatch
+from actors.edge.backups.lease import OwnershipLease
+from actors.edge.backups.lease_messages import RecoveryOutlook
+from actors.edge.backups.ownership import Ownership
+from actors.edge.backups.unshipped import UnshippedWrites
 from actors.raft.core.journal import Journal
 from actors.server.survivor import Survivor
 from storage.backup.segments import Frame
@@ -17,7 +17,7 @@ from storage.disk.recovery import Stopped
 from tests.simulation.mutations.table import Patch, Table
 
 MUTATIONS = Table()
-UNIT = "actors/backups/test_auto_recovery.py"
+UNIT = "actors/edge/backups/test_auto_recovery.py"
 LOGS = "../simulation/test_auto_recover_logs.py"
 
 

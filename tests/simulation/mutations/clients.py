@@ -12,7 +12,7 @@ from actors.raft.core.messages import ClockQuestion, Heartbeat
 from actors.raft.core.reads import Reads
 from actors.raft.core.state import RaftState
 from actors.raft.proposals import DuplicateProposals
-from actors.raft.wall_clock import WallClock
+from actors.raft.store.wall_clock import WallClock
 from storage.sessions import SessionMachine
 from tests.simulation.mutations.table import Patch, Table, rewritten
 from transport.client import quorum_reads as client_attested

@@ -12,7 +12,7 @@ from actors.raft.core.engine import Engine
 from actors.raft.core.journal import Journal
 from actors.raft.core.leader import Leader
 from actors.raft.core.stuck_disk import StuckDisk
-from actors.raft.turn import LogClock
+from actors.raft.store.log_clock import LogClock
 from actors.runtime.actor import Sender
 from actors.runtime.jobs import BlockingJobs, Job
 from storage.disk.raft_messages import RaftWrite, RaftWritten

@@ -1,12 +1,12 @@
 """Follower commit: each of its conditions, and each place that has to cover the announced index."""
 
-from actors.backups.shipping import Shipping
+from actors.edge.backups.shipping import Shipping
 from actors.raft import turn
 from actors.raft.core.follower import Follower
 from actors.raft.core.follower_commit import Announcements, FollowerCommit
 from actors.raft.core.leader import Leader
 from actors.raft.core.reads import Reads
-from actors.raft.wall_clock import WallClock
+from actors.raft.store.wall_clock import WallClock
 from tests.simulation.mutations.table import Patch, Table, rewritten
 
 MUTATIONS = Table()

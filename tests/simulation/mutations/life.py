@@ -8,18 +8,18 @@ from contextlib import nullcontext
 from math import inf
 from unittest.mock import patch
 
-from actors.backups.expiry import ExpiryWatch, LeaseObservation
-from actors.backups.final import FinalActor
-from actors.backups.founding import Restorer
-from actors.backups.ownership import Ownership
-from actors.backups.ownership_actor import OwnershipActor
+from actors.edge.backups.expiry import ExpiryWatch, LeaseObservation
+from actors.edge.backups.final import FinalActor
+from actors.edge.backups.founding import Restorer
+from actors.edge.backups.ownership import Ownership
+from actors.edge.backups.ownership_actor import OwnershipActor
 from actors.gossip.bootstrap import Bootstrap
 from actors.raft.actor import RaftActor
 from actors.raft.recovery import RecoveryStatus
 from actors.reconciler.stop_plan import RollCall
 from actors.server.stopping import Stopping
 from actors.server.survivor import Survivor
-from actors.verdict import OwnershipVerdict
+from actors.shared.verdict import OwnershipVerdict
 from storage.backup.target import Target
 from tests.simulation.mutations.table import Patch, Table, rewritten
 
@@ -69,7 +69,7 @@ def small_transfers_wait_for_minutes() -> Patch:
 @_fails("replicas_come_back_although_their_application_crashes_during_the_wait")
 def each_process_watches_anew() -> Patch:
     """a founder forgets at a restart for how long it has watched the ownership lease"""
-    return patch("actors.backups.ownership_actor.load_seen", lambda _, target: LeaseObservation(target))
+    return patch("actors.edge.backups.ownership_actor.load_seen", lambda _, target: LeaseObservation(target))
 
 
 @_fails("a_founder_that_loses_the_others_before_the_restore_begins_anew", "test_founders.py")
@@ -99,7 +99,7 @@ def a_survivor_shows_no_life() -> Patch:
 @_fails("a_cluster_that_was_recovered_twice_takes_the_lease_without_any_of_its_servers", "test_founders.py")
 def a_recovered_cluster_needs_a_common_server() -> Patch:
     """a recovered cluster's id does not count at the ownership lease"""
-    return patch("actors.backups.lease.descends", return_value=False)
+    return patch("actors.edge.backups.lease.descends", return_value=False)
 
 
 @_fails("a_replacement_that_got_a_log_without_a_majority_follows_the_recovery", "test_founders.py")
@@ -117,7 +117,7 @@ def staging_takes_a_free_lease() -> Patch:
 @_fails("a_survivor_that_is_behind_the_target_is_not_recovered")
 def recover_ignores_the_target() -> Patch:
     """a survivor is recovered although it lacks shipped writes"""
-    return patch("actors.backups.shipping.Shipping.is_target_ahead", return_value=False)
+    return patch("actors.edge.backups.shipping.Shipping.is_target_ahead", return_value=False)
 
 
 @_fails("a_leader_that_thaws_answers_no_call_that_has_waited_for_it", "test_replaced.py")
@@ -141,7 +141,7 @@ def a_start_waits_for_the_bucket() -> Patch:
 @_fails("a_running_cluster_does_not_yield_to_another_deployment_until_it_has_paused", "test_replaced.py")
 def a_running_cluster_yields_to_staging() -> Patch:
     """every successor stops a cluster that has never paused"""
-    return patch("actors.backups.ownership.is_elsewhere", return_value=False)
+    return patch("actors.edge.backups.ownership.is_elsewhere", return_value=False)
 
 
 @_fails("replicas_return_from_zero_although_a_replaced_cluster_is_in_their_name", "test_replaced.py")

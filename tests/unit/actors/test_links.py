@@ -6,12 +6,12 @@ from unittest import mock
 
 from actors.config import NodeConfig
 from actors.gossip.messages import SuspectDead
-from actors.identity import Identity
 from actors.keyring.keyring import Keyring
 from actors.keyring.messages import UseRing
 from actors.links import LINGER_MS, LinksActor
 from actors.raft.core.messages import PeerGone
 from actors.runtime.actor import handles
+from actors.shared.identity import Identity
 from tests.unit.actors.keyring.sample_keys import INSTALLED, SETTLED_OLD
 from tests.unit.actors.runtime.harness import Player, Stage
 from tests.unit.actors.runtime.virtual_time import story

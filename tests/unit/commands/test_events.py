@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from actors.config import ConfigError, NodeConfig
-from actors.events.event_json import restart_json
+from actors.edge.events.event_json import restart_json
 from tests.unit.commands.fakes import Play
 from transport.client.errors import Unreachable
 

@@ -12,8 +12,8 @@ import pytest
 from msgspec import Struct
 from msgspec.structs import replace
 
-from actors.gateway.admission.calls import READ
-from actors.gateway.operations.operations import Operations
+from actors.edge.gateway.admission.calls import READ
+from actors.edge.gateway.operations.operations import Operations
 from actors.gossip import coordinates
 from actors.raft.core.configuration import Configuration
 from actors.raft.core.entries import ForeignEntryError, decode_commands, encode_commands, time_of
@@ -21,7 +21,7 @@ from storage import envelope
 from storage.kv.messages import protocol as kv_protocol
 from storage.kv.store import KeyValueStore
 from storage.sessions import SessionMachine
-from tests.unit.actors.gateway.harness import CLIENT, Bench
+from tests.unit.actors.edge.gateway.harness import CLIENT, Bench
 from tests.unit.parsing.anything import damaged, value_of
 from transport import protocol
 from transport import protocol as attestation

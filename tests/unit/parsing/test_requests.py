@@ -13,11 +13,11 @@ from urllib.parse import quote, urlencode
 import pytest
 from multidict import CIMultiDict
 
-from actors.gateway.admission.tokens import TokenGrant, Tokens
-from actors.http.checks import ApiError, check_request
-from actors.http.preconditions import EntityTags, Preconditions
+from actors.edge.gateway.admission.tokens import TokenGrant, Tokens
+from actors.web.http.checks import ApiError, check_request
+from actors.web.http.preconditions import EntityTags, Preconditions
 from storage.kv.messages.protocol import get, list_keys
-from tests.unit.actors.http.fakes import served
+from tests.unit.actors.web.http.fakes import served
 from tests.unit.parsing.anything import damaged, value_of
 from transport.address import parse_address
 from transport.protocol import decode_payload

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from actors.gateway.admission.tokens import TokenFileError, read_grants
+from actors.edge.gateway.admission.tokens import TokenFileError, read_grants
 from commands.start import start
 from quorate.settings.config_file import ConfigFileError, defaults
 from storage.kv.messages.json_codec import TransactionError, parse_txn

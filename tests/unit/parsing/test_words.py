@@ -12,8 +12,8 @@ from hypothesis import assume, example, given, settings
 from hypothesis import strategies as st
 
 from actors.config import ConfigError, NodeConfig
-from actors.events.handlers import EventFilter, HandlerError, listed_handlers, parse_handler
 from actors.gossip.pattern import Pattern, PatternError
+from actors.shared.event_handlers import EventFilter, HandlerError, listed_handlers, parse_handler
 from commands.actors import incarnation
 from commands.kv import KEY
 from commands.members import TagPatterns, regex

@@ -11,7 +11,7 @@ from pathlib import Path
 import click
 import pytest
 
-from actors.http.openapi import DOCUMENT
+from actors.web.http.openapi import DOCUMENT
 from commands.root import root
 from tests.ports import free_ports
 from tests.support.pages import CHANGELOG, PAGES, README, one_with, programs

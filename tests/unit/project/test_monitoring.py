@@ -2,8 +2,8 @@
 
 import re
 
-from actors.gateway.operations.metrics import DEFINITIONS, PREFIX
-from actors.http.metrics import exposition
+from actors.edge.gateway.operations.metrics import DEFINITIONS, PREFIX
+from actors.web.http.metrics import exposition
 from scripts.dashboard import dashboard
 from tests.support.pages import text_of
 from tests.unit.project.sources import ROOT

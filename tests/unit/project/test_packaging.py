@@ -66,7 +66,7 @@ def test_the_wheel_holds_quorate_and_nothing_else(wheel: Path) -> None:
     assert {name.split("/")[0] for name in contents(wheel)} == {"quorate", f"quorate_ha-{__version__}.dist-info"}
     assert {"quorate/py.typed", "quorate/cli.py", "quorate/actors/config.py"} <= contents(wheel).keys()
     assert {f"quorate/django/migrations/{name}.py" for name in ("__init__", "0001_initial")} <= contents(wheel).keys()
-    page = {f"quorate/{path.relative_to(ROOT)}" for path in (ROOT / "actors/http/page").iterdir()}
+    page = {f"quorate/{path.relative_to(ROOT)}" for path in (ROOT / "actors/web/http/page").iterdir()}
     assert page <= contents(wheel).keys()
 
 
@@ -131,7 +131,7 @@ def test_the_checkouts_names_do_not_leak(installed: Path, tmp_path: Path) -> Non
 def test_the_wheel_has_the_messages_of_grpc(installed: Path, tmp_path: Path) -> None:
     """They are a file of data beside the modules."""
     ask = (
-        "from quorate.actors.etcd.grpc_api import METHODS, Codec\n"
+        "from quorate.actors.web.etcd.grpc_api import METHODS, Codec\n"
         "print(Codec(METHODS[0]).decode(bytes([10, 1, 107])).key)"
     )
 

@@ -103,6 +103,14 @@ def test_the_types_of_arguments_results_and_fields_can_be_imported(name: str) ->
     assert missing == set()
 
 
+@pytest.mark.parametrize("name", DEFINED)
+def test_a_framework_can_read_the_annotations(name: str) -> None:
+    """`inspect.signature` evaluates them, so none may use a name that is imported only for type checkers."""
+    for where, one in annotated(name):
+        if where != "Node.survivor":  # Only the server's actors use it, and its class is imported late.
+            assert isinstance(inspect.get_annotations(one), dict), where
+
+
 def test_any_client_covers_both_clients_and_the_one_in_memory() -> None:
     """A program's helper takes whichever its caller has."""
     assert typing.get_args(quorate.AnyClient) == (quorate.Client, quorate.SyncClient)

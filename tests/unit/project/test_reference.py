@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import quorate
-from actors.gateway.operations.metrics import reference as metrics_reference
+from actors.edge.gateway.operations.metrics import reference as metrics_reference
 from commands.start import start
 from commands.status import status
 from quorate.settings.config_file import CLIENT_TABLE, defaults

@@ -10,7 +10,7 @@ from unittest import mock
 import msgspec
 import pytest
 
-from actors.gateway.admission.permissions import keys_in
+from actors.edge.gateway.admission.permissions import keys_in
 from quorate import KeyValue, LeaseLost, Lock, LockBusy, NoLeader, Unreachable
 from quorate.lock import holder_of, prefix_of
 from quorate.lock_queue import LockQueue

@@ -10,8 +10,6 @@ The types are those of a shape (quorate/replicated/encoding/shapes.py). `Type.ki
 `name`. A record with `positions` is stored as an array, and its fields are called "0", "1" and so on.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator, Sequence

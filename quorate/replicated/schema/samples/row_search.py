@@ -5,8 +5,6 @@ code, but we have a list of *edits* (candidates.py), each of which puts another 
 applies them until `refusal` has no more objection, which here takes one edit that puts in an address.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from heapq import heappop, heappush

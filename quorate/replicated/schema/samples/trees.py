@@ -5,8 +5,6 @@ to a value, and () is the place of the whole tree. A *patch* maps places to new 
 `{("homes", "0", "city"): "Oslo", ("age",): ABSENT}` changes the city of the first home, and removes the age.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from typing import Any, Final, TypeAlias

@@ -7,17 +7,17 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any, Self
 
-from actors.events.actor import EventsActor
-from actors.events.handlers import EventHandler
+from actors.edge.events.actor import EventsActor
 from actors.gossip.actor import GossipActor, ProcessHooks
 from actors.gossip.config import LOCAL
 from actors.gossip.context import Wanted
 from actors.gossip.messages import MemberChanged, MembersRequest, MembersView, SuspectDead
-from actors.identity import Identity
 from actors.persistence import PersistenceActor
 from actors.runtime.actor import Actor, Context, Sender, handles
 from actors.runtime.supervisor import Strategy
 from actors.runtime.system import RemoteSender
+from actors.shared.event_handlers import EventHandler
+from actors.shared.identity import Identity
 from storage.disk.data_dir import DataDir
 from storage.disk.serf_db import SerfState
 from tests.unit.actors.runtime.harness import Stage

@@ -11,16 +11,16 @@ from typing import Any
 from msgspec import to_builtins
 
 from actors.config import NodeConfig
-from actors.gateway.admission.calls import ClientCalls
-from actors.gateway.admission.request_limits import GatewayLimits
-from actors.gateway.data.local_reads import SocketReads
-from actors.identity import Identity
+from actors.edge.gateway.admission.calls import ClientCalls
+from actors.edge.gateway.admission.request_limits import GatewayLimits
+from actors.edge.gateway.data.local_reads import SocketReads
 from actors.persistence import PersistenceActor
 from actors.raft.actor import RaftActor
 from actors.raft.core.messages import Heartbeat, LeaderChanged, Propose, RaftResults, RaftStatusRequest, SnapshotChunk
 from actors.raft.status import RaftStatus
 from actors.runtime.actor import Actor, Context, Sender, handles
 from actors.runtime.supervisor import Strategy
+from actors.shared.identity import Identity
 from storage.disk.data_dir import DataDir
 from storage.kv.messages.protocol import put
 from storage.kv.store import KeyValueStore

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from actors.config import NodeConfig
-from actors.gateway.admission.calls import ClientCalls
-from actors.gateway.admission.request_limits import GatewayLimits
-from actors.gateway.data.local_reads import SocketReads
+from actors.edge.gateway.admission.calls import ClientCalls
+from actors.edge.gateway.admission.request_limits import GatewayLimits
+from actors.edge.gateway.data.local_reads import SocketReads
 from actors.gossip.actor import GossipActor
 from actors.gossip.messages import Adopt, FoundCluster, JoinPeers
 from actors.raft.actor import RaftActor

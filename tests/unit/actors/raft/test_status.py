@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from actors.console.views import status_view
+from actors.edge.console.views import status_view
 from actors.raft.core.messages import Heartbeat
 from actors.raft.status import BEHIND_MAX_S, RaftStatus, raft_status
 from tests.unit.actors.raft.core_harness import Stage, StageServer

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from actors.raft.turn import STAMP_S
+from actors.raft.store.log_clock import STAMP_S
 from storage.state_machine import Timed
 from tests.unit.actors.raft.core_harness import Stage, Values
 

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from attrs import define, field
 
-from actors.events.messages import ConfigurationDecision
 from actors.gossip.messages import MemberChanged, MembersRequest, MembersView
 from actors.raft.core.configuration import SERVERS_MAX, ChangeRefusedError
 from actors.raft.core.messages import Configure, LeaderChanged, RaftView, ViewRequest, WhoLeads
 from actors.reconciler.actor import ASK_TIMEOUT_S, PASS_EVERY_S, WAITING_PASS_S, Reconciler
-from actors.reconciler.messages import ReconcilerStatusRequest, RemoveServer
+from actors.reconciler.messages import ConfigurationDecision, ReconcilerStatusRequest, RemoveServer
 from actors.runtime.actor import Actor, Context, Sender, handles
 from tests.unit.actors.reconciler.harness import LATER_S, LEADER, Stage, address_of, member, policy
 from tests.unit.actors.runtime.harness import Stage as System

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from actors.config import NodeConfig
-from actors.identity import Identity
 from actors.server import process as banner_module
 from actors.server.process import banner, ports_at, second_port
+from actors.shared.identity import Identity
 from tests.ports import free_ports
 
 

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import asyncio
 
-from actors.app import STORE
 from actors.config import NodeConfig
-from actors.gateway.data.messages import Finish, OperatorRequest
+from actors.edge.gateway.data.messages import Finish, OperatorRequest
 from actors.gossip.member import GossipMember
 from actors.gossip.messages import MembersRequest, MembersView
-from actors.identity import Identity
 from actors.raft.core.messages import RaftStatusRequest, RaftView, ServerView, TransferLeadership, ViewRequest
 from actors.raft.status import PeerStatus, RaftStatus
 from actors.reconciler.messages import StopNotice, WhoStops
 from actors.runtime.actor import Context, Sender, handles
 from actors.server.stopping import Stopping
+from actors.shared.app import STORE
+from actors.shared.identity import Identity
 from tests.unit.actors.runtime.harness import Player, Stage, linked
 from tests.unit.actors.runtime.virtual_time import story
 from transport.protocol import Response, encode_payload

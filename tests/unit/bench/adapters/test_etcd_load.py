@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from actors.etcd.grpc.schema import messages_of
+from actors.web.etcd.grpc.schema import messages_of
 from bench.adapters.etcd_frames import frame, is_done, path
 from bench.adapters.etcd_load import generate, read_log
 from bench.harness.client_process import run_tool

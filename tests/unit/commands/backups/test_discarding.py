@@ -9,9 +9,9 @@ from contextlib import nullcontext
 
 import pytest
 
-from actors.backups.founding import how_to_repair
-from actors.backups.lease import NAME, OwnershipLease
-from actors.backups.recovery_point import recovery_point_of
+from actors.edge.backups.founding import how_to_repair
+from actors.edge.backups.lease import NAME, OwnershipLease
+from actors.edge.backups.recovery_point import recovery_point_of
 from commands.backups.locations import state_at
 from commands.backups.moment import moment_of
 from commands.backups.restore_upload import ShipAnswer

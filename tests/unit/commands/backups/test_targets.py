@@ -5,7 +5,7 @@ import json
 import pytest
 from click.testing import CliRunner
 
-from actors.backups.lease import NAME, OwnershipLease
+from actors.edge.backups.lease import NAME, OwnershipLease
 from commands.backups.locations import state_at
 from commands.backups.moment import moment_of
 from commands.check import check

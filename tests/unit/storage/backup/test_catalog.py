@@ -2,7 +2,7 @@
 
 import pytest
 
-from actors.backups.schedule import first_wait_s
+from actors.edge.backups.schedule import first_wait_s
 from storage.backup.catalog import backups_in, name_of, next_number, surplus
 from storage.backup.file_format import Head
 from storage.backup.target import Entry

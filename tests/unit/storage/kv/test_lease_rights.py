@@ -10,8 +10,8 @@ from storage.kv.messages import protocol as kv
 from storage.kv.messages.protocol import Rights
 from storage.kv.state.leases import LEASES_MAX
 from storage.kv.store import KeyValueStore
-from storage.quota import without_additions
 from storage.sessions import SessionLimits, SessionMachine
+from storage.usage.quota import without_additions
 
 SHOP, TILL = Rights("shop", (b"shop/",)), Rights("till", (b"till/",))
 

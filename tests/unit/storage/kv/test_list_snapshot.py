@@ -6,7 +6,6 @@ import pytest
 
 from actors.raft.apply.own_machine import OwnMachines
 from storage.envelope import OPEN, RAW, SESSION
-from storage.growth import memory_of
 from storage.kv.messages import protocol as kv
 from storage.kv.messages.index_entries import IndexDefinition, IndexPart
 from storage.kv.state.history import History
@@ -14,6 +13,7 @@ from storage.kv.state.keyspace import PendingDelete
 from storage.kv.state.sorted_map import HotBudget, SortedMap
 from storage.kv.store import KeyValueStore
 from storage.sessions import SessionMachine
+from storage.usage.growth import memory_of
 from transport.protocol import SessionCommands, encode_commands
 
 MIB = 1 << 20

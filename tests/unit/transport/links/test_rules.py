@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from actors.gateway.data.messages import LocalRequest
+from actors.edge.gateway.data.messages import LocalRequest
 from tests.unit.transport.links.harness import header
 from transport.limits import LinkLimits
 from transport.links.context import Cuts, Drops

@@ -17,7 +17,7 @@ from transport.system.spool import BACKLOG_BYTES_MAX, OutputSpool
 
 IMPORTS = """
 import asyncio, io, logging, os, sys
-from actors.gateway.operations.log_tap import LogTap
+from actors.edge.gateway.operations.log_tap import LogTap
 from quorate.settings.log_setup import configure_logs
 from transport.system import spool
 from transport.telemetry.audit import AuditedChange

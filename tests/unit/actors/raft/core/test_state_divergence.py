@@ -10,7 +10,7 @@ from unittest import mock
 
 import pytest
 
-from actors.console.views import status_view
+from actors.edge.console.views import status_view
 from actors.raft.core.messages import (
     Append,
     AppendReply,

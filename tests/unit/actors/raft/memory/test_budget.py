@@ -4,7 +4,7 @@ import pytest
 
 from actors.raft.memory.budget import LASTING_S, OVERDRAFT_SHARE, WARNING_SHARE, MemoryBudget, Usage
 from actors.raft.memory.gauge import Gauge, WorkingMemory
-from storage.growth import Growth
+from storage.usage.growth import Growth
 from transport.system.memory import MemoryReading, MemoryUse
 
 MIB = 1 << 20

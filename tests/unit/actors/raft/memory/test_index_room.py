@@ -5,11 +5,11 @@ from types import SimpleNamespace
 import pytest
 
 from actors.raft.memory.index_room import IndexRoom, Room
-from storage.index_growth import new_indexes, unbuilt_index_bytes
 from storage.kv.messages import protocol as kv
 from storage.kv.messages.commit_protocol import Commit
 from storage.kv.messages.index_entries import IndexDefinition, IndexPart
 from storage.kv.store import KeyValueStore
+from storage.usage.index_growth import new_indexes, unbuilt_index_bytes
 
 TABLE = "replicated/site/default/users/"
 

@@ -10,7 +10,7 @@ from contextlib import suppress
 
 import pytest
 
-from actors.gateway.admission.permissions import keys_in
+from actors.edge.gateway.admission.permissions import keys_in
 from quorate import Counter, Counters, Queue, Replicated, command, query, savepoint
 from quorate.replicated.calls import costs
 from storage.kv.messages import protocol as kv

@@ -11,7 +11,7 @@ from unittest.mock import Mock
 import pytest
 from attrs import evolve
 
-from actors.gateway.admission.permissions import keys_in
+from actors.edge.gateway.admission.permissions import keys_in
 from quorate import Replicated, Table, command, query
 from quorate.replicated.calls import cached_query, read_cache
 from quorate.replicated.calls.cached_query import CachedQuery

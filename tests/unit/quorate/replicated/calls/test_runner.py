@@ -16,7 +16,7 @@ from weakref import WeakSet
 
 import pytest
 
-from actors.gateway.admission.permissions import keys_in
+from actors.edge.gateway.admission.permissions import keys_in
 from quorate import Client, LeaseLost, NoLeader, OutcomeUnknown, Refused, SyncClient, TooLarge
 from quorate.replicated.calls.guards import Guard
 from quorate.replicated.calls.runner import runner_of

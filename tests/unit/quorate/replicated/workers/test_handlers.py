@@ -9,7 +9,7 @@ from queue import SimpleQueue
 
 import pytest
 
-from actors.gateway.operations.log_tap import entry_of
+from actors.edge.gateway.operations.log_tap import entry_of
 from quorate import Counter, LeaseLost, Queue, Replicated, SyncClient, Table, command, consume, query, singleton
 from quorate.testing import MemoryClient
 from tests.support.waiting import DEADLINE_S, wait_until

@@ -9,11 +9,10 @@ from uuid import uuid4
 
 import pytest
 
-from actors.gateway.admission.permissions import keys_in, missing_right
+from actors.edge.gateway.admission.permissions import keys_in, missing_right
 from quorate import Client, Queue, Replicated, Retry, command, consume, delete_instance, savepoint, schedule
 from quorate.memory import memory_of
 from quorate.testing import MemoryClient, count_requests
-from storage.growth import growth_of
 from storage.kv.messages.catalog_protocol import Browse
 from storage.kv.messages.commit_protocol import Commit, KeyedCommit
 from storage.kv.messages.job_keys import locator_key, tag_for
@@ -21,6 +20,7 @@ from storage.kv.messages.protocol import decode_result, encode
 from storage.kv.state.claims import state_prefix
 from storage.kv.state.overdue import EXPIRED_KEYS_MAX
 from storage.kv.store import KeyValueStore
+from storage.usage.growth import growth_of
 from tests.support.claims import LONG_MS, QUEUE, end, send, take
 from tests.support.keyed_jobs import Pages, job_keys
 from tests.support.waiting import DEADLINE_S, wait_until

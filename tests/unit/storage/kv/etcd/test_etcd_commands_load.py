@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from actors.etcd.store_client import encoded
+from actors.web.etcd.store_client import encoded
 from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages.protocol import etcd_result
 from storage.kv.store import KeyValueStore

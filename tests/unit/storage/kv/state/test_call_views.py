@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from actors.gateway.admission.permissions import keys_in
+from actors.edge.gateway.admission.permissions import keys_in
 from storage.kv.messages import protocol as kv
 from storage.kv.messages.commit_protocol import (
     CloseView,

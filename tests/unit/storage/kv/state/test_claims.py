@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from actors.gateway.admission.permissions import keys_in, missing_right
+from actors.edge.gateway.admission.permissions import keys_in, missing_right
 from actors.raft.apply.applier import Applier
 from actors.raft.core.configuration import Configuration
 from actors.raft.core.entries import encode_configuration
@@ -22,8 +22,8 @@ from storage.kv.state.claims import state_prefix
 from storage.kv.state.overdue import EXPIRED_KEYS_MAX
 from storage.kv.state.records import value_of
 from storage.kv.store import KeyValueStore
-from storage.quota import without_additions
 from storage.sessions import SessionMachine
+from storage.usage.quota import without_additions
 
 QUEUE = "replicated/c/i/q/"
 

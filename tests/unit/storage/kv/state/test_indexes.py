@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from actors.gateway.admission.permissions import keys_in, missing_right
+from actors.edge.gateway.admission.permissions import keys_in, missing_right
 from storage.backup.staging import StorePlan
 from storage.backup.store_draft import Records, StoreDraft
 from storage.kv.messages import etcd_protocol as etcd
@@ -31,7 +31,7 @@ from storage.kv.state.indexes import INDEXES_MAX, STEP_ROWS_MAX
 from storage.kv.state.records import first_head
 from storage.kv.store import KeyValueStore
 from storage.kv.tables import lookups
-from storage.quota import Quota
+from storage.usage.quota import Quota
 from tests.support.tiny_pages import use_tiny_pages
 from tests.unit.storage.kv.harness import apply, code, read
 

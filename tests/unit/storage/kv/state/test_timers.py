@@ -20,7 +20,7 @@ from storage.kv.state import keyspace
 from storage.kv.state.deadlines import EXPIRY_MAX_MS
 from storage.kv.state.records import deadline_of, first_head, with_deadline
 from storage.kv.store import KeyValueStore
-from storage.quota import Quota
+from storage.usage.quota import Quota
 from tests.support.tiny_pages import use_tiny_pages
 from tests.unit.storage.kv.harness import apply, code, read
 

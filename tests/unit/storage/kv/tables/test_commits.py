@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from actors.gateway.admission.permissions import keys_in, missing_right
+from actors.edge.gateway.admission.permissions import keys_in, missing_right
 from storage.envelope import RAW
 from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages import protocol as kv
@@ -13,7 +13,7 @@ from storage.kv.messages.commit_protocol import BEING_DELETED, Commit, CommitCon
 from storage.kv.messages.keys import KEY_BYTES_MAX
 from storage.kv.state.history import History
 from storage.kv.store import KeyValueStore
-from storage.quota import without_additions
+from storage.usage.quota import without_additions
 
 
 @pytest.fixture

@@ -1,7 +1,0 @@
-"""Events of the cluster: streams of them for clients, and commands that are run on them.
-
-- actor.py, messages.py: the actor, and the messages that it handles beside gossip's
-- member_events.py, coalescing.py: Serf's member events, and those of a short time taken together
-- handlers.py, runner.py: the commands for events, and their processes
-- stream.py, event_json.py: the streams that clients follow, and their entries
-"""

@@ -1,0 +1,124 @@
+"""`DecodedPart`: remembers which unknown fields each record in a row had when the row was read.
+
+Suppose that the store has `{"name":"Ann","home":{"city":"Rome","zip":"00100"}}`, and that this release's `Address` has
+no `zip`. `decoded_part` walks the decoded `User` beside two forms of its JSON: `stored`, which is the above, and
+`known`, which is what this release writes for it. The result has a part for each record or collection:
+
+    value                  fields               inner
+    User("Ann", home)      {}                   {"home": the part below}
+    Address("Rome")        {"zip": "00100"}     {}
+
+A *tree* is parsed JSON, and a *place* is a name or an index in it. `children(value, tree)` gives the object that was
+written to each place (quorate/replicated/encoding/json_trees.py). A `TypedDict` drops unknown keys too, so a dict
+counts as a record here.
+"""
+
+from collections import ChainMap
+from collections.abc import Collection
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from quorate.replicated.encoding.json_trees import (
+    Envelope,
+    children,
+    has_surplus,
+    is_record,
+    members,
+    omitted,
+    unwrapped,
+    wire_names,
+)
+from quorate.replicated.encoding.json_trees import parts_of as objects_in
+from quorate.replicated.encoding.unknown.item_sources import item_sources
+
+
+@dataclass(slots=True, eq=False)
+class DecodedPart:
+    """A record or a collection as it was read. We call this a *part*, and the program's own `value` an *object*."""
+
+    value: Any
+    known: Any
+    """Its JSON as this release writes it."""
+    stored: Any
+    """Its JSON as the store has it."""
+    fields: dict[Any, Any] = field(default_factory=dict)
+    """The unknown fields by name, or by position in a record that is stored as an array."""
+    inner: dict[Any, DecodedPart] = field(default_factory=dict)
+    """The parts of the records and collections in it, by their places in its JSON."""
+    held: dict[Any, Any] = field(default_factory=dict)
+    """The objects in a record's fields when it was read, by their names. A copy of the record shares them."""
+    is_opaque: bool = False
+    """Whether it has unknown fields that we cannot assign to a record, as when a serializer has changed its form. An
+    opaque part can only be written back as it was stored."""
+    records: list[Any] = field(default_factory=list)
+    """The records in an opaque part."""
+    has_unknown: bool = False
+    """Whether it has unknown fields, at any depth."""
+    removed: Collection[str] = ()
+    """The fields that an earlier release of its record's class had, and that a new record does not inherit.
+    `UnknownFields.merge` sets this."""
+
+    def heritable_fields(self) -> dict[Any, Any]:
+        """The unknown fields that a new record inherits.
+
+        That includes those in an `Envelope`, the object into which a serializer has wrapped the record's fields.
+        """
+        envelopes = (inner.fields for inner in self.inner.values() if isinstance(inner.value, Envelope))
+        fields = ChainMap(self.fields, *envelopes)
+        return {name: item for name, item in fields.items() if str(name) not in self.removed}
+
+    def for_heir(self) -> DecodedPart:
+        """A copy of the part without the removed fields, for an *heir*, which is a new record that inherits from it."""
+        fields = {name: item for name, item in self.fields.items() if str(name) not in self.removed}
+        if fields and isinstance(self.stored, list):
+            # In an array, a removed field becomes null, because the items after it must keep their positions.
+            fields = {position: fields.get(position) for position in self.fields}
+        return replace(self, fields=fields)
+
+
+def decoded_part(value: Any, known: Any, stored: Any) -> DecodedPart:
+    """Match a value with its stored JSON, and collect the unknown fields at each depth."""
+    value = unwrapped(value)
+    part = DecodedPart(value, known, stored, held=members(value) if is_record(value) else {})
+    if type(known) is not type(stored) or not isinstance(known, dict | list):
+        return part  # The value is written as a scalar, or in another form than it was stored in.
+    objects = children(value, known)
+    # This has the stored tree for each place of `known`. A collection's items may be stored in another order.
+    sources: Any = stored
+    if objects is not None and isinstance(known, list) and not is_record(value):
+        sources = item_sources(value, objects, known, stored)
+    if objects is None or sources is None:
+        # We cannot match the items. That matters only if something would be lost, as when a set has merged two records
+        # that differ only in unknown fields.
+        records = records_in(value)
+        were_merged = bool(records) and isinstance(value, set | frozenset) and len(known) < len(stored)
+        if were_merged or has_surplus(stored, known):
+            part.is_opaque, part.has_unknown, part.records = True, True, records
+        return part
+    kind: Any = type(value)
+    names = wire_names(kind)
+    if isinstance(known, dict):
+        # With `omit_defaults`, `known` lacks some declared fields. Those are not unknown, so `names` rules them out.
+        # But a record in one of them may have unknown fields, so `omitted` finds those records.
+        part.fields = {name: item for name, item in stored.items() if name not in known and name not in names}
+        for name, (item, tree) in omitted(value, known).items():
+            if name in stored:
+                part.inner[name] = decoded_part(item, tree, stored[name])
+    elif is_record(value):
+        part.fields = dict(list(enumerate(stored))[array_length(value) :])  # An array's unknown fields are at its end.
+    for place, item in objects.items():
+        is_stored = place in sources if isinstance(sources, dict) else place < len(sources)
+        if is_stored and isinstance(known[place], dict | list):
+            part.inner[place] = decoded_part(item, known[place], sources[place])
+    part.has_unknown = bool(part.fields) or any(item.has_unknown for item in part.inner.values())
+    return part
+
+
+def records_in(value: Any) -> list[Any]:
+    """The records inside a value, at any depth, without the value itself."""
+    return [item for item in objects_in(value)[1:] if is_record(item)]
+
+
+def array_length(record: Any) -> int:
+    """How many items this release writes for a Struct that is stored as an array."""
+    return len(record.__struct_fields__) + (record.__struct_config__.tag is not None)

@@ -1,7 +1,6 @@
 """`@public`: show a class under the name by which programs import it."""
 
 
-
 def public[T](definition: T) -> T:
     """Name a class or function `quorate.NAME` in tracebacks, `help()` and pickles.  It must be in `quorate.__all__`.
 

@@ -1,8 +1,7 @@
 """The key-value store: a state machine in memory, with Quorate's commands and etcd's.
 
 - store.py: the state machine, which hands each command and query to its rules
-- snapshot.py: writes and reads a snapshot, whose parts are in snapshot_format.py, history_snapshot.py and
-  list_snapshot.py
+- snapshot.py: writes and reads a snapshot, whose parts are in snapshot_format.py and history_snapshot.py
 - legacy_snapshots.py: the snapshots of levels 1 to 7
 - lease_rights.py: what a client with limited rights may do with leases
 

@@ -3,7 +3,7 @@
 import pytest
 
 from commands.common.remote import Remote
-from commands.restore.state import restore_state
+from commands.restore.command import restore_state
 from storage.backup.file_format import BackupReader, BackupWriter, Head
 from tests.support.command import run
 from tests.support.guests import APP

@@ -12,7 +12,7 @@ import pytest
 
 from bench.workloads.loops import CHILDREN_EACH, LOOPS, Entry, Ledger, add_families, fill
 from quorate import SyncClient, query, run_command, run_query, transaction
-from quorate.replicated.tables import change_finder
+from quorate.replicated.tables import run_index
 from quorate.replicated.transactions import columns
 from quorate.replicated.transactions.transaction import LONG_SCAN_ROWS
 from quorate.replicated.transactions.working_set import WorkingSet
@@ -187,7 +187,7 @@ def test_a_long_scan_raises_only_when_it_gets_to_an_unreadable_row():
 
 @pytest.mark.parametrize("way", ["kept", "asked again", "its __dict__", "let go after the change"])
 def test_a_lookup_among_many_written_rows_finds_one_that_was_changed_in_place(monkeypatch, way):
-    monkeypatch.setattr(change_finder, "_COMPARED_ROWS_MAX", 20)
+    monkeypatch.setattr(run_index, "_COMPARED_ROWS_MAX", 20)
 
     def move_one(ledger):
         table, kept = ledger.indexed, None

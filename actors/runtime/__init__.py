@@ -5,6 +5,5 @@
 - frames.py: the format of a message in a mailbox
 - system.py: the actors of one server, and the delivery of their messages
 - jobs.py: running an actor's blocking work in order, in a thread
-- stalls.py: finding handlers that block the event loop
-- starvation.py: telling a lack of processor time from such a handler
+- stalls.py: finding handlers that block the event loop, and telling them from a lack of processor time
 """

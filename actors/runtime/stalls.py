@@ -5,7 +5,7 @@ too long (`look`), and that of any other code which blocks the loop, such as the
 handler that ends between two looks is logged without a stack (`finished`). `LoopLag` measures by how much timers are
 late, which gossip needs in order not to blame other servers for this server's delays.
 
-No code is blamed for a stall during which the process has had too little processor time (starvation.py), unless
+No code is blamed for a stall during which the process has had too little processor time (`Starvation`), unless
 that stall lasts for HANGS_S.
 """
 
@@ -15,15 +15,15 @@ import traceback
 from collections import deque
 from contextlib import suppress
 from math import inf
-from typing import TYPE_CHECKING, Final
+from time import monotonic, process_time
+from typing import TYPE_CHECKING, Final, NamedTuple
 
-from actors.runtime.starvation import Starvation
+from transport.system.threads import waits_of_this_thread
 from transport.telemetry.logs import logger
 
 if TYPE_CHECKING:
     import asyncio
     from collections.abc import Callable
-
 
 log = logger("quorate.watch")
 
@@ -32,7 +32,13 @@ HANGS_S: Final = 10.0
 BLOCKED_S: Final = 2.0
 """A loop that stands still for this long is blocked: other servers take this one for dead."""
 WARNS_S: Final = 300.0
-"""How long `health` mentions a block after its end. During the block, the server cannot answer `health` at all."""
+"""How long `health` mentions a stall after its end. During the stall, the server cannot answer `health` at all."""
+_STARVED_LOG_S: Final = 60.0
+_WINDOW_MIN_S: Final = 2.0
+"""A container's limit takes the processor away in bursts, so a short stall is judged together with the time before."""
+_SAMPLES: Final = 240
+_STARVED_SHARE: Final = 0.4
+"""A process that gets at most this share of the time that it wants is starved."""
 
 Running = tuple[str, str, float]
 """A handler at work: the actor's label, the message kind, and when it began."""
@@ -70,10 +76,10 @@ class HandlerWatch:
         """How overdue the loop's next measurement of its lag is. system.py sets this to `LoopLag.overdue_s`."""
         self._late_looks = 0
         """How many looks in a row have found the loop late."""
-        self._block: tuple[float, float, str] = (-inf, 0.0, "")
-        """The latest block: when it was last seen, how long it had lasted, and the name of the blocking function."""
+        self._stall: tuple[float, float, str] = (-inf, 0.0, "")
+        """The latest stall: when it was last seen, how long it had lasted, and the name of the blocking function."""
         self._owes_stack = False
-        """Whether the latest block was put down to a lack of processor time. If it lasts, its stack is logged too."""
+        """Whether the latest stall was put down to a lack of processor time. If it lasts, its stack is logged too."""
         self._watched_thread = threading.get_ident()
         """The event loop's thread, in which this object has to be created."""
         self.starvation = Starvation(period_s)
@@ -117,7 +123,7 @@ class HandlerWatch:
         blocked_s = self._late_looks * self._period_s
         if blocked_s < BLOCKED_S:
             return
-        _, _, where = self._block
+        _, _, where = self._stall
         is_first_look = blocked_s - self._period_s < BLOCKED_S
         if is_first_look or (self._owes_stack and blocked_s >= HANGS_S):
             stack = stack_of(self._watched_thread)
@@ -133,11 +139,11 @@ class HandlerWatch:
                     blocked_s,
                     "".join(stack.format()),
                 )
-        self._block = (self._clock(), blocked_s, where)
+        self._stall = (self._clock(), blocked_s, where)
 
     def warnings(self) -> list[str]:
-        """A line for `health` about a recent block."""
-        seen_at, blocked_s, where = self._block
+        """A line for `health` about a recent stall."""
+        seen_at, blocked_s, where = self._stall
         ago_s = self._clock() - seen_at
         line = f"the event loop was blocked for {blocked_s:.0f} s or more in {where}(), {ago_s:.0f} s ago"
         return [line] if ago_s < WARNS_S else []
@@ -158,6 +164,63 @@ class HandlerWatch:
                 self.starvation.sample()
                 self.look()
                 self.look_at_loop()
+
+
+class _Sample(NamedTuple):
+    """A moment, with the totals up to it in seconds."""
+
+    at: float
+    ran_s: float
+    waited_s: float
+    suspended_s: float
+
+
+class Starvation:
+    """Tells whether a stall came from a lack of processor time, so that neither code nor disk is blamed.
+
+    Little processor time alone proves nothing, because a handler that waits for a lock or a disk uses little too. So we
+    count the time in which the event loop's thread could have run but was not allowed to. Linux reports how long a
+    thread has waited for a processor, also under a container's limit. A suspended process shows by its late samples.
+
+    Create it in the event loop's thread. Another thread calls `sample` every `period_s`.
+    """
+
+    def __init__(self, period_s: float) -> None:
+        self._period_s = period_s
+        self._waited_s = waits_of_this_thread()
+        self._samples = deque([_Sample(monotonic(), process_time(), self._waited_s() or 0.0, 0.0)], _SAMPLES)
+        self._warned_at = -inf
+
+    def sample(self) -> None:
+        """Note the totals so far."""
+        self._samples.append(self._now())
+
+    def explains(self, stall_s: float) -> bool:
+        """Whether the process was starved during a stall that lasts until now. If so, this warns once a minute."""
+        now, samples = self._now(), self._samples.copy()
+        began = now.at - max(stall_s, _WINDOW_MIN_S)
+        before = next((one for one in reversed(samples) if one.at <= began), samples[0])
+        ran_s = now.ran_s - before.ran_s
+        denied_s = max(now.waited_s - before.waited_s, now.suspended_s - before.suspended_s)
+        if denied_s < stall_s / 2 or ran_s > _STARVED_SHARE * (ran_s + denied_s):
+            return False
+        if now.at - self._warned_at >= _STARVED_LOG_S:
+            self._warned_at = now.at
+            log.warning(
+                "this server stalls because it gets too little processor time: in the last %.1f s it ran for %.2f s, "
+                "and was kept waiting for %.1f s. Raise its container's CPU limit, or move other work off this "
+                "machine. Further stalls with this cause are logged at most once a minute",
+                now.at - before.at,
+                ran_s,
+                denied_s,
+            )
+        return True
+
+    def _now(self) -> _Sample:
+        last, at, ran_s = self._samples[-1], monotonic(), process_time()
+        # A sample is also late if a long call in C has kept the GIL, but the process has then been running.
+        late_s = at - last.at - self._period_s - (ran_s - last.ran_s)
+        return _Sample(at, ran_s, self._waited_s() or last.waited_s, last.suspended_s + max(0.0, late_s))
 
 
 class LoopLag:

@@ -12,7 +12,7 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
-from actors.edge.gateway.operations import health_verdict, operations, reports
+from actors.edge.gateway.operations import operations, reports
 from quorate import Node, NodeConfig
 from tests.ports import free_ports
 from tests.support.command import run
@@ -46,7 +46,7 @@ FAULTS = {
 
 
 def test_every_check_has_a_fault():
-    source = Path(reports.__file__).read_text() + Path(health_verdict.__file__).read_text()
+    source = Path(reports.__file__).read_text()
 
     assert {*re.findall(r'(?:_check\(\s*|[( ]\()"(\w+)", (?!"check")', source)} == FAULTS.keys()
 

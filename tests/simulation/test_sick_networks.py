@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from actors.config import RAFT_TIMING
 from actors.edge.console.views import health_view
-from actors.edge.gateway.operations.health_verdict import with_verdict
+from actors.edge.gateway.operations.reports import with_verdict
 from actors.raft.core.broken_links import BrokenLinks
 from actors.raft.core.leader import BATCH_BYTES, WINDOW_MESSAGES
 from tests.simulation import timed_cluster

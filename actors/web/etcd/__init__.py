@@ -17,6 +17,6 @@ backend.py.
 - actor.py: the port
 - json_api.py, json_codec.py: the methods as JSON; exchanges.py, json_http2.py: their requests by HTTP/1 and HTTP/2
 - grpc_api.py, grpc_codec.py: the methods over gRPC, on the connections of grpc/
-- grpc_direct.py: gets, puts and updates without a task; grpc_health.py: grpc.health.v1
+- grpc_direct.py: gets, puts and updates without a task
 - traced.py: spans of OpenTelemetry
 """

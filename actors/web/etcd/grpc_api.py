@@ -23,18 +23,20 @@ from time import monotonic
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakSet
 
+from google.protobuf.message import DecodeError
 from msgspec.structs import replace
 
 from actors.edge.gateway.admission.budget import FREE_BYTES, Slots
 from actors.edge.gateway.admission.memory import MemoryReservation
 from actors.edge.gateway.admission.pacing import DecodeThrottle
-from actors.web.etcd import errors, grpc_health
+from actors.web.etcd import errors
 from actors.web.etcd.auth import EtcdCaller
 from actors.web.etcd.deadlines import last_grant_at
 from actors.web.etcd.encoded_events import Fanout
 from actors.web.etcd.errors import EtcdError
 from actors.web.etcd.grpc import limits
 from actors.web.etcd.grpc.connection import PREFIX_BYTES, GrpcCall, GrpcConnection
+from actors.web.etcd.grpc.schema import messages_of
 from actors.web.etcd.grpc_codec import Codec
 from actors.web.etcd.grpc_direct import METHOD_NAMES, DirectCalls
 from actors.web.etcd.json_api import PAIRS_PER_YIELD, SHORT_BYTES_MAX, JsonApi, LateBodyError, metadata, reply_to
@@ -50,6 +52,14 @@ if TYPE_CHECKING:
     from actors.web.http.actor import Connections
 
 _WAITING_PATHS: Final = frozenset(path for method in METHODS if method.name in WAITING for path in method.paths)
+_HEALTH_CHECK: Final = b"/grpc.health.v1.Health/Check"
+_HEALTH_WATCH: Final = b"/grpc.health.v1.Health/Watch"
+
+_HealthRequest = messages_of(_HEALTH_CHECK.decode())[0]
+_HealthResponse: Any = messages_of(_HEALTH_CHECK.decode())[1]
+_SERVING, _NOT_SERVING, _SERVICE_UNKNOWN = (
+    _HealthResponse(status=name).SerializeToString() for name in ("SERVING", "NOT_SERVING", "SERVICE_UNKNOWN")
+)
 
 
 class GrpcApi:
@@ -77,15 +87,15 @@ class GrpcApi:
         }
         """The methods that may be answered without a task.  A server that traces has none, as they would get no
         span."""
-        self._health = grpc_health.Health()
+        self._health = Health()
         self._health_calls = Slots()
         """Health checks need no token, so they must not take the slots of other calls."""
-        self._frames = DecodeThrottle(monotonic)
-        """Slows down a host whose frames of HTTP/2 take too much time to parse.  All connections share it."""
+        self._throttle = DecodeThrottle(monotonic)
+        """Slows down a host whose HTTP/2 frames take too much time to parse.  All connections share it."""
 
     def connection(self) -> GrpcConnection:
         """The protocol of a new connection."""
-        connection = GrpcConnection(self._begin, self._frames)
+        connection = GrpcConnection(self._begin, self._throttle)
         self._connections.add(connection)
         return connection
 
@@ -119,9 +129,9 @@ class GrpcApi:
             call.start(self._serve_json)
         elif call.stream.timeout_s < inf and not call.keep_deadline():
             pass  # Its timeout is invalid or over, and `keep_deadline` has ended the call.
-        elif connection.is_refused and path != grpc_health.CHECK:
+        elif connection.is_refused and path != _HEALTH_CHECK:
             call.end(errors.UNAVAILABLE, "quorate: this server has too many connections: try another server")
-        elif path in (grpc_health.CHECK, grpc_health.WATCH):
+        elif path in (_HEALTH_CHECK, _HEALTH_WATCH):
             call.start(self._serve_health)
         elif not (call.stream.is_whole and self._begin_direct(call, self._direct_methods.get(path))):
             call.start(self._serve)
@@ -329,3 +339,36 @@ async def _encode(codec: Codec, response: Any) -> bytes:
         await asyncio.sleep(0)
     # Protobuf reads concatenated messages as one, which has the keys of all of them.
     return b"".join(parts)
+
+
+class Health:
+    """gRPC's standard health service, which Kubernetes' probes and load balancers call. It needs no token.
+
+    Check answers once, and Watch stays open and reports when the server stops. As in etcd, the answer says whether this
+    server takes calls, and not whether it has a leader. A probe that failed without a quorum would restart the very
+    servers that could form one. The path `/health` does ask the cluster.
+    """
+
+    def __init__(self) -> None:
+        self.stopping = asyncio.Event()
+
+    async def serve(self, call: GrpcCall, message: bytes) -> None:
+        """Answer a call of _HEALTH_CHECK or _HEALTH_WATCH."""
+        # Only the empty name is known, which stands for the whole server.
+        is_known = not _service_in(message)
+        if call.headers[b":path"] == _HEALTH_CHECK and not is_known:
+            raise EtcdError(errors.NOT_FOUND, "unknown service")
+        await call.send(_SERVICE_UNKNOWN if not is_known else _NOT_SERVING if self.stopping.is_set() else _SERVING)
+        if call.headers[b":path"] == _HEALTH_WATCH:
+            await self.stopping.wait()
+            if is_known:
+                await call.send(_NOT_SERVING)
+            raise EtcdError(*errors.STOPPED)
+
+
+def _service_in(message: bytes) -> str:
+    try:
+        request: Any = _HealthRequest.FromString(message)
+    except DecodeError, UnicodeError:
+        raise EtcdError(errors.INVALID_ARGUMENT, "quorate: the message is not a valid HealthCheckRequest") from None
+    return str(request.service)

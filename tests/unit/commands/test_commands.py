@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from actors.edge.gateway.operations.health_verdict import with_verdict
+from actors.edge.gateway.operations.reports import with_verdict
 from quorate.version import __version__
 from tests.unit.commands.fakes import Play
 from transport.client.errors import ClientError, NoLeader, OutcomeUnknown, Refused, RequestFailed, Unreachable

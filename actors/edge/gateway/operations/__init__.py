@@ -2,6 +2,5 @@
 
 - operations.py, server_interface.py: their handlers, and what those need of the server
 - reports.py, status.py, metrics.py, methods.py, log_tap.py: the longer answers
-- health_verdict.py: whether the answer to `health` counts as healthy
 - audit.py: which of them are logged as changes
 """

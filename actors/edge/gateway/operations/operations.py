@@ -26,7 +26,6 @@ from actors.edge.backups.messages import BackupStatus, BackupStatusRequest, Ship
 from actors.edge.events.messages import EventsStatusRequest, FollowQuery, WatchEvents
 from actors.edge.gateway.data.leaderless import why_unjoined
 from actors.edge.gateway.data.messages import OperatorRequest
-from actors.edge.gateway.operations.health_verdict import with_verdict
 from actors.edge.gateway.operations.log_tap import Level
 from actors.edge.gateway.operations.methods import (
     ReaderArguments,
@@ -59,6 +58,7 @@ from actors.edge.gateway.operations.reports import (
     why_report,
     with_backups,
     with_lease,
+    with_verdict,
 )
 from actors.edge.gateway.operations.status import ServerStatus
 from actors.gossip.messages import (

@@ -351,6 +351,24 @@ def with_lease(health: Json, error: str, *, may_serve: bool = True) -> Json:
     return health
 
 
+def with_verdict(health: Mapping[str, Any]) -> dict[str, Any]:
+    """The answer to `health` with its `faults` and its `verdict`, which is "healthy", "not ready" or "unhealthy".
+
+    The command `health` and the status page show the verdict. It is for people, so it is stricter than the probes.
+    A fault makes the verdict "unhealthy" but fails no probe, because a restart would not end it. There are three kinds:
+    the servers' copies of the data differ, this server has met another cluster, or writes wait and the leader commits
+    nothing.
+    """
+    found = [
+        *(("replicas", line) for line in health.get("differences", ())),
+        *(("cluster", line) for line in health.get("other_clusters", ())),
+        ("commits", health.get("commit_stall")),
+    ]
+    faults = [{"name": name, "ok": False, "detail": detail} for name, detail in found if detail]
+    verdict = "unhealthy" if faults or not health["healthy"] else "healthy" if health["ready"] else "not ready"
+    return {**health, "verdict": verdict, "faults": faults}
+
+
 def failure_tolerance(raft: RaftStatus, view: MembersView) -> int:
     """How many more voters may fail before the quorum is lost, as far as this server knows."""
     voters = len(raft.voters)

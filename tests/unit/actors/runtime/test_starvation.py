@@ -2,7 +2,7 @@
 
 import pytest
 
-from actors.runtime import starvation
+from actors.runtime import stalls
 from actors.runtime.stalls import HANGS_S, HandlerWatch
 
 PERIOD_S = 0.5
@@ -13,9 +13,9 @@ class Machine:
 
     def __init__(self, monkeypatch):
         self.now = self.ran_s = self.waited_s = 0.0
-        monkeypatch.setattr(starvation, "monotonic", lambda: self.now)
-        monkeypatch.setattr(starvation, "process_time", lambda: self.ran_s)
-        monkeypatch.setattr(starvation, "waits_of_this_thread", lambda: lambda: self.waited_s)
+        monkeypatch.setattr(stalls, "monotonic", lambda: self.now)
+        monkeypatch.setattr(stalls, "process_time", lambda: self.ran_s)
+        monkeypatch.setattr(stalls, "waits_of_this_thread", lambda: lambda: self.waited_s)
         self.watch = HandlerWatch(lambda: self.now, slow_s=0.1, period_s=PERIOD_S)
 
     def handle(self, seconds, *, runs, waits):

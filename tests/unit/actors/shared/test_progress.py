@@ -1,7 +1,7 @@
 """The estimates of long waits, and their lines in the log."""
 
 from actors.edge.console.views import health_view, status_view
-from actors.edge.gateway.operations.health_verdict import with_verdict
+from actors.edge.gateway.operations.reports import with_verdict
 from actors.edge.gateway.operations.status import ServerStatus
 from actors.raft.status import RaftStatus
 from actors.shared.progress import Progress, ProgressTracker, WorkDone

@@ -87,4 +87,4 @@ async def restarted(built: House) -> list[float]:
 @pytest.fixture(autouse=True)
 def never_starved(monkeypatch):
     """On a busy machine, a slow entry would be put down to a lack of processor time."""
-    monkeypatch.setattr("actors.runtime.starvation.Starvation.explains", lambda *_: False)
+    monkeypatch.setattr("actors.runtime.stalls.Starvation.explains", lambda *_: False)

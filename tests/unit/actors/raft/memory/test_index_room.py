@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from actors.raft.memory.index_room import IndexRoom, Room
+from actors.raft.memory.guard import IndexRoom, Room
 from storage.kv.messages import protocol as kv
 from storage.kv.messages.commit_protocol import Commit
 from storage.kv.messages.index_entries import IndexDefinition, IndexPart

@@ -24,7 +24,7 @@ CHANGELOG = "CHANGELOG.md"
 UPGRADES = "docs/operations/upgrades.md"
 BUILT = ("dist", "build/site")
 PROJECT_TESTS = "tests/unit/project"
-DATA_TESTS = [f"tests/cluster/test_old_{name}.py" for name in ("data", "market", "post", "forum")]
+DATA_TESTS = [f"tests/cluster/upgrades/test_old_{name}.py" for name in ("data", "market", "post", "forum")]
 
 
 def release(root: Path) -> str:

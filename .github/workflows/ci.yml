@@ -47,7 +47,7 @@ jobs:
       - name: Servers
         if: runner.os == 'macOS'
         run: |
-          python -m pytest -m "not slow and not long" tests/unit/quorate/test_sync_client_threads.py tests/cluster/test_forks.py
+          python -m pytest -m "not slow and not long" tests/unit/quorate/test_sync_client_threads.py tests/cluster/store/test_forks.py
           quorate cluster up 3
           quorate kv put greeting hello
           quorate cluster down

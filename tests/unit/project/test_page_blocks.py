@@ -25,25 +25,25 @@ class NotRun(str):
     __slots__ = ()
 
 
-OPERATORS = "cluster/test_pages.py::test_the_commands_for_operators"
-PROGRAMS = "cluster/test_page_programs.py::"
+OPERATORS = "cluster/manual/test_pages.py::test_the_commands_for_operators"
+PROGRAMS = "cluster/manual/test_page_programs.py::"
 COMMANDS = "recipes/test_page_commands.py::"
 TOOLS = "operating/test_page_commands.py::"
 GUIDE = "recipes/test_guide.py::"
 HOSTED = "recipes/test_hosted.py::"
-EXPORTS = "cluster/test_export.py::test_the_pages_undo_ask_and_erase"
+EXPORTS = "cluster/commands/test_export.py::test_the_pages_undo_ask_and_erase"
 TENANTS = "unit/quorate/replicated/test_tenants_page.py::test_the_help_desk_runs"
 EXPIRY = "unit/quorate/replicated/test_expiry.py::"
 FROM_POSTGRES = "recipes/test_move_a_table_in.py::test_a_table_moves_in_from_postgres_also_twice"
 FROM_CSV = "recipes/test_move_a_table_in.py::test_a_spreadsheet_moves_in_once_its_bad_cell_is_repaired"
 INSTALL = "package/test_installers.py::test_the_install_line_of_a_page_brings_the_modules_it_needs"
-README = "cluster/test_readme.py::test_three_servers_survive_a_killed_leader_and_a_killed_actor"
+README = "cluster/manual/test_readme.py::test_three_servers_survive_a_killed_leader_and_a_killed_actor"
 DOCKERFILE = "unit/project/test_replica_recipes.py::test_the_page_shows_the_last_lines_of_the_dockerfile"
-SHIPPING = "cluster/test_shipping_pages.py::test_a_booking_outlasts_its_disk_and_reaches_a_worker_and_staging"
+SHIPPING = "cluster/manual/test_shipping_pages.py::test_a_booking_outlasts_its_disk_and_reaches_a_worker_and_staging"
 KUBERNETES = TOOLS + "test_a_server_for_kubernetes_is_backed_up_and_restored"
 EVENTS = COMMANDS + "test_handlers_get_an_event_and_answer_a_query"
 LOCKS = COMMANDS + "test_commands_under_a_lock"
-SURVIVOR = "cluster/test_recover_running.py::test_the_commands_of_the_pages_save_a_survivor"
+SURVIVOR = "cluster/core/test_recover_running.py::test_the_commands_of_the_pages_save_a_survivor"
 RECOVERY = COMMANDS + "test_a_recovery_is_undone_and_made_again_with_two_survivors"
 VERSIONS = "unit/quorate/replicated/test_versions.py::test_the_releases_of_the_page_follow_each_other"
 SCHEDULES = "unit/quorate/replicated/workers/test_schedules.py::test_the_manuals_nightly_report"
@@ -62,20 +62,20 @@ GUNICORN = HOSTED + "test_gunicorn_recycles_workers_and_the_server_stays"
 CLAIMS: dict[str, dict[str, list[str]]] = {
     "README.md": {
         # CI runs make test.
-        "Quorate": [INSTALL, "cluster/test_readme.py::test_the_replicated_class", f"{COMMANDS}test_the_demo"],
-        "Where it has run": ["cluster/test_readme.py::test_the_commands_that_show_the_evidence"],
+        "Quorate": [INSTALL, "cluster/manual/test_readme.py::test_the_replicated_class", f"{COMMANDS}test_the_demo"],
+        "Where it has run": ["cluster/manual/test_readme.py::test_the_commands_that_show_the_evidence"],
         "Three servers": [README] * 3,
         "Inside a server": [README],
     },
     "docs/start/overview.md": {
         "How Quorate works, and when to choose it": [
-            "cluster/test_readme.py::test_the_application_passes_its_test_and_refuses_a_duplicate"
+            "cluster/manual/test_readme.py::test_the_application_passes_its_test_and_refuses_a_duplicate"
         ],
     },
     "CONTRIBUTING.md": {
-        "Set up and run a quick test": ["cluster/test_contributing.py::test_the_quick_test"],
-        "Add an operation": ["cluster/test_contributing.py::test_adding_an_operation"] * 7,
-        "Change replicated classes": ["cluster/test_contributing.py::test_changing_replicated_classes"] * 3,
+        "Set up and run a quick test": ["cluster/manual/test_contributing.py::test_the_quick_test"],
+        "Add an operation": ["cluster/manual/test_contributing.py::test_adding_an_operation"] * 7,
+        "Change replicated classes": ["cluster/manual/test_contributing.py::test_changing_replicated_classes"] * 3,
     },
     "docs/operations/clusters.md": {
         "Add, replace or remove a server": [OPERATORS],
@@ -86,17 +86,17 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Erase a person": [EXPORTS],
         "Back up and restore": [OPERATORS],
         "Restore one instance": [
-            "cluster/test_restore_instance.py::test_one_tenant_goes_back_and_forth_as_the_manual_says"
+            "cluster/backups/test_restore_instance.py::test_one_tenant_goes_back_and_forth_as_the_manual_says"
         ],
         "Back up without a quorum": [SURVIVOR],
         "Back up with etcdctl": [TOOLS + "test_a_backup_by_etcdctl_is_restored"],
     },
     "docs/operations/recovery.md": {
         "Choose a store when replicas differ": [
-            "cluster/test_replicas.py::test_a_replacement_outvotes_nobody_and_an_operator_decides"
+            "cluster/core/test_replicas.py::test_a_replacement_outvotes_nobody_and_an_operator_decides"
         ],
         "Restore the store to an earlier time": [
-            "cluster/test_restore_at.py::test_a_mistake_is_taken_back_and_so_is_that_restore"
+            "cluster/backups/test_restore_at.py::test_a_mistake_is_taken_back_and_so_is_that_restore"
         ],
         "Recover after losing all disks": [SHIPPING],
         "Undo a mistake": [EXPORTS],
@@ -116,12 +116,12 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
     },
     "docs/operations/monitoring.md": {
         "Monitor a cluster": [OPERATORS],
-        "The status page": ["cluster/test_closed.py::test_the_link_of_the_page_reads_until_its_command_ends"],
+        "The status page": ["cluster/web/test_closed.py::test_the_link_of_the_page_reads_until_its_command_ends"],
     },
     "docs/operations/security.md": {
         "Make a cluster key": [OPERATORS],
         "The key in a variable": [
-            "cluster/test_key_text.py::test_a_server_and_commands_share_a_text_that_nothing_shows"
+            "cluster/hosting/test_key_text.py::test_a_server_and_commands_share_a_text_that_nothing_shows"
         ],
         "Rotate the cluster key": [OPERATORS] * 2,
         "Key files for clients": [OPERATORS],
@@ -255,7 +255,7 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Report and migrate": [TENANTS] * 2,
         "Erase, export and restore one tenant": [
             TENANTS,
-            "cluster/test_many_tenants.py::test_no_ticket_or_job_of_a_thousand_tenants_is_lost",
+            "cluster/classes/test_many_tenants.py::test_no_ticket_or_job_of_a_thousand_tenants_is_lost",
         ],
     },
     "docs/applications/live-updates.md": {
@@ -278,7 +278,7 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Make a method fast": [FAST],
         "Combine the queries of a web request": [FAST],
         "Find the slow methods": [
-            "cluster/test_methods.py::test_the_manuals_command_adds_up_all_processes_and_servers"
+            "cluster/classes/test_methods.py::test_the_manuals_command_adds_up_all_processes_and_servers"
         ],
         "Count requests in a test": [FAST],
     },
@@ -302,8 +302,8 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
 
 
 WHOLE_PAGES = {
-    "docs/operations/console.md": "cluster/test_console_page.py::test_the_page_from_top_to_bottom",
-    "docs/reference/python.md": "cluster/test_python_reference.py::test_every_example_runs",
+    "docs/operations/console.md": "cluster/manual/test_console_page.py::test_the_page_from_top_to_bottom",
+    "docs/reference/python.md": "cluster/manual/test_python_reference.py::test_every_example_runs",
 }
 """Pages whose test finds and runs a new block by itself."""
 

@@ -1,4 +1,4 @@
-"""Which unique values a table declares in vain. tests/cluster/test_stored_shapes.py has the refusal."""
+"""Which unique values a table declares in vain. tests/cluster/classes/test_stored_shapes.py has the refusal."""
 
 from dataclasses import dataclass
 from types import SimpleNamespace

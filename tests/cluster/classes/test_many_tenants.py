@@ -24,7 +24,7 @@ from tests.support.process import Process, start_all, stop_all, wait_for
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
 PAGE = "docs/applications/tenants.md"
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 TENANTS = 1_000
 LARGEST = 20_000
 RESTORED = "Müller GmbH"

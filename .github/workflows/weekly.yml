@@ -14,7 +14,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [live, chaos, platform, jobs, neighbours, scale, gossip-scale, soak, fuzz, beat, patroni]
+        target: [long ROUNDS=20, jobs, neighbours, scale, gossip-scale, soak, fuzz, patroni]
     uses: ./.github/workflows/linux.yml
     with:
       target: ${{ matrix.target }}

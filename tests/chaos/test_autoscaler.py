@@ -1,4 +1,4 @@
-"""Servers are replaced and scaled under writes, by /ready and signals alone.  `make platform` does it for long."""
+"""Servers are replaced and scaled under writes, by /ready and signals alone."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from signal import SIGKILL, SIGTERM, Signals
 import pytest
 
 from storage.levels import LEVEL
-from tests.autoscaler.group import Group
-from tests.autoscaler.writer import Writer
+from tests.chaos.autoscaled_group import Group
+from tests.chaos.autoscaled_writer import Writer
 from tests.support.command import PROGRAM
 
 pytestmark = pytest.mark.chaos
@@ -51,8 +51,10 @@ def test_all_servers_are_replaced(tmp_path: Path, first: str, signal: Signals) -
 
 @pytest.mark.long
 def test_a_group_grows_and_shrinks(tmp_path: Path) -> None:
-    """Four of seven are stopped at once, then two of three."""
-    with three_under_writes(tmp_path, "--leave-on-stop") as (group, writer):
+    """Four of seven are stopped at once, then two of three. The option for that arrives by a rollout."""
+    with three_under_writes(tmp_path) as (group, writer):
+        group.options = ("--leave-on-stop",)
+        group.replace_all(SIGTERM, starts_first=True)
         for size in (7, 3, 1, 3):
             writer.knows_the_newest()
             group.scale(size)

@@ -1,7 +1,7 @@
 """Servers whose event loop stands still for long, one or all at once: nobody is given up, and soon all is well again.
 
-`make chaos` stops them for the 30 seconds of the promise, `make test` for a few; both are long enough for the others to
-hold a silent server for failed.
+`make long ROUNDS=2` stops them for the 30 seconds of the promise, `make test` for a few; both are long enough for the
+others to hold a silent server for failed.
 """
 
 from __future__ import annotations

@@ -16,7 +16,7 @@ AS_MACOS = {"PRETENDED_SYSTEM": "darwin", "PYTHONPATH": f"{Path(__file__).with_n
 """The variables that hide from a new Python process what macOS does not have."""
 
 _WINDOWS = ROOT / "build/windows"
-"""The Makefile installs Python here."""
+"""`make laptops` installs Python here."""
 _PREFIX = ROOT / ".venv/wine"
 """Wine's drive Z: is a link to /, and a build of the package follows every link of the checkout outside .venv."""
 _IN_WINE = ("env", f"WINEPREFIX={_PREFIX}", "WINEDEBUG=-all", f"WINEPATH={_WINDOWS}/python/Library/bin")

@@ -22,8 +22,8 @@ from tests.support.waiting import DEADLINE_S, wait_until
 TTL_S = 3
 EVERY_S = 1
 """The schedule of the example."""
-ROUNDS = int(os.environ.get("QUORATE_BEAT_ROUNDS", "6"))
-LATE_S = float(os.environ.get("QUORATE_BEAT_LATE", "1"))
+ROUNDS = 20
+LATE_S = 1.0
 """So much later than the lock's time to live a tick may be on a busy machine."""
 
 

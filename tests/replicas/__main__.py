@@ -21,7 +21,7 @@ from tests.support.releases import PREVIOUS, export
 
 SHORT = ("five", "blue-green", "crash-loop", "staging", "zero", "mails", "upgrade", "pairs")
 FULL = (
-    *("five", "surge", "blue-green", "scale", "crash-loop", "zone", "cut-off", "staging", "staging-named"),
+    *("five", "surge", "replace", "blue-green", "scale", "crash-loop", "zone", "cut-off", "staging", "staging-named"),
     *("zero", "zero-in-turn", "kill", "kill-after-schedule", "two-of-three", "three-of-five", "blue-green-killed"),
     *("majority-cut-off", "version-2", "mails", "upgrade", "controls", "pairs"),
 )

@@ -8,6 +8,7 @@ import shutil
 import signal
 import time
 from contextlib import contextmanager
+from itertools import product
 
 from actors.config import OWNERSHIP_S
 from storage.levels import LEVEL
@@ -21,6 +22,7 @@ FAILS_AT_IMPORT = {"PYTHONPATH": "/nonexistent"}
 LIGHT = {"WEB_CONCURRENCY": "1"}
 """For stages with many containers: most of a start is the imports of gunicorn's workers."""
 LOSS_S = 2.0
+REPLACEMENT_GAP_S = 2.0
 CUT_OFF_S = 2 * OWNERSHIP_S["lan"] + 10
 
 
@@ -53,6 +55,25 @@ class Trial:
             for old in self._fleet.running[: 1 if self._is_short else None]:
                 self._fleet.scale(4)
                 self._fleet.stop([old])
+
+    def replace(self):
+        """All are replaced one by one without a pause, in four ways. The host of a killed replica falls silent."""
+        fleet = self._fleet
+
+        def kill(replicas):
+            fleet.unplug(replicas)  # First, or the kernel would tell the others that the process has ended.
+            fleet.remove(replicas)
+
+        with self._under_bookings():
+            self._ledger.reset_gap()
+            # In this order no kill follows a kill at once, because two of four servers are half of the votes.
+            for end, starts_first in product((fleet.stop, kill), (False, True)):
+                for old in fleet.running:
+                    fleet.scale(4 if starts_first else 3, **LIGHT)
+                    end([old])
+                    fleet.scale(3, **LIGHT)
+        gap_s = self._ledger.longest_gap_s
+        assert gap_s <= REPLACEMENT_GAP_S, f"no booking was confirmed for {gap_s:.1f} s"
 
     def blue_green(self):
         """Three new replicas start, and the three old ones stop at once."""

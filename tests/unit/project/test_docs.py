@@ -168,7 +168,9 @@ def test_every_target_is_in_the_makefile() -> None:
         if target
     }
 
-    assert named - set(re.findall("^([a-z-]+):", (ROOT / "Makefile").read_text("utf-8"), re.MULTILINE)) == set()
+    rules = "".join((ROOT / file).read_text("utf-8") for file in ("Makefile", "tests/suites.mk", "bench/bench.mk"))
+
+    assert named - set(re.findall("^([a-z-]+):", rules, re.MULTILINE)) == set()
 
 
 @pytest.mark.parametrize("page", [name(page) for page in WRITTEN if programs(name(page))])

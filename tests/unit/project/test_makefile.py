@@ -1,10 +1,9 @@
-"""The Makefile's help, its choice by name, the run of all benchmarks, and who runs its long suites."""
+"""The Makefile's help, the run of all benchmarks, and who runs its long suites."""
 
 import os
 import re
 import subprocess
 
-import pytest
 import yaml
 
 from bench.pages import RESULTS
@@ -23,23 +22,23 @@ def test_the_help_fits_one_screen():
     assert max(map(len, lines)) <= 80
 
 
-def test_all_that_is_listed_can_be_chosen_by_name():
-    suites, benchmarks = make("list").stdout.split("\nBenchmarks", 1)
-
-    for kind, listed in ("suite", suites), ("bench", benchmarks):
-        targets = re.findall(r"^  (\S+)", listed, re.MULTILINE)
-        assert targets
-        for target in targets:
-            assert make(kind, f"NAME={target.removeprefix('bench-')}", "MAKE=echo").stdout == f"{target}\n"
-    assert make("bench", "MAKE=echo").stdout == "bench-puts\n"
+def words_of(variable):
+    return make(f"--eval=shown: ; @echo $({variable})", "shown").stdout.split()
 
 
-@pytest.mark.parametrize("words", ["cals", "suite NAME=cals", "bench NAME=cals"])
-def test_a_wrong_name_gets_one_line(words):
-    done = make(*words.split())
+def test_the_list_has_every_suite_and_benchmark():
+    listed = re.findall(r"^  (\S+)", make("list").stdout, re.MULTILINE)
+
+    assert sorted(listed) == sorted(
+        ["due", "figures", *words_of("CI_SUITES"), *words_of("LONG_SUITES"), *words_of("BENCHMARKS")]
+    )
+
+
+def test_a_wrong_name_gets_one_line():
+    done = make("cals")
 
     assert done.returncode
-    assert re.fullmatch(r'.*there is no \w+ "cals"; see `make \w+`.*\n', done.stderr)
+    assert re.fullmatch(r'.*there is no target "cals"; see `make help`.*\n', done.stderr)
 
 
 def test_every_published_figure_is_measured_although_one_benchmark_fails():
@@ -57,7 +56,7 @@ def scheduled_targets():
         if "schedule" in workflow[True]:  # YAML reads the key `on` as true.
             for job in workflow["jobs"].values():
                 assert job["with"]["target"] == "${{ matrix.target }}"
-                yield from job["strategy"]["matrix"]["target"]
+                yield from (target.split()[0] for target in job["strategy"]["matrix"]["target"])
 
 
 def targets_of_a_release():
@@ -69,7 +68,36 @@ def targets_of_a_release():
 
 def test_each_long_suite_runs_on_a_schedule_or_before_a_release():
     """A suite that nobody runs decays. Add it to a workflow, say why not in RELEASING.md, or drop it."""
-    printed = make("--eval=suites: ; @echo $(LONG_SUITES); echo $(CI_SUITES)", "suites").stdout
-    long, of_ci = (set(line.split()) for line in printed.splitlines())
+    named = {*scheduled_targets(), *targets_of_a_release()}
 
-    assert {*scheduled_targets(), *targets_of_a_release()} - of_ci - {"--all"} == long
+    assert named - {"--all", *words_of("CI_SUITES")} == {*words_of("LONG_SUITES")}
+
+
+def test_each_long_suite_runs_for_each_release_or_has_a_subject():
+    """A subject that has moved would never count as changed again."""
+    subjects = dict(re.findall(r"call if_changed,(.+),(.+)\)", (ROOT / "tests/suites.mk").read_text("utf-8")))
+    fixed = words_of("RELEASE_SUITES")
+
+    assert {*words_of("LONG_SUITES")} - {*fixed, *" ".join(subjects).split()} == set()
+    assert [path for path in " ".join(subjects.values()).split() if not (ROOT / path).exists()] == []
+    assert f"`make {' '.join(fixed)}`" in (ROOT / "RELEASING.md").read_text("utf-8")
+
+
+def test_only_the_suites_of_a_changed_subject_are_due(tmp_path):
+    def git(*words):
+        subprocess.run(["git", "-c", "user.name=a", "-c", "user.email=a@example.com", *words], cwd=tmp_path, check=True)
+
+    def change(file, subject):
+        (tmp_path / file).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / file).write_text(subject)
+        git("add", ".")
+        git("commit", "--quiet", "--message", subject)
+
+    git("init", "--quiet")
+    change("actors/gossip/state.py", "Release 1.0.0")
+    change("quorate/replicated/workers/jobs.py", "Release a claim earlier")
+    due = "-C", tmp_path, "-I", ROOT, "-f", ROOT / "Makefile", "--no-print-directory", "due"
+
+    assert make(*due).stdout == "make jobs\n"
+    assert make(*due, "SINCE=HEAD").stdout == ""
+    assert make(*due, "SINCE=nowhere").returncode

@@ -15,7 +15,7 @@ COMMIT = ("-c", "user.name=a", "-c", "user.email=a@b", "-c", "commit.gpgsign=fal
 
 @pytest.mark.skipif(shutil.which("git") is None, reason="needs git")
 def test_the_results_of_runs_before_do_not_make_a_checkout_dirty(tmp_path: Path) -> None:
-    """`make bench` and then `make failover` measure the same commit; a change of the code is another matter."""
+    """`make bench-puts` and then `make failover` measure the same commit; a change of the code is another matter."""
     (tmp_path / "docs/results").mkdir(parents=True)
     files = [tmp_path / name for name in ("docs/results/benchmarks.json", "README.md", "cli.py")]
     for file in files:

@@ -6,7 +6,7 @@ import asyncio
 import time
 
 from quorate import Client
-from tests.autoscaler.group import Group
+from tests.chaos.autoscaled_group import Group
 from tests.support.waiting import DEADLINE_S, wait_until
 from tests.support.writing import Writing
 

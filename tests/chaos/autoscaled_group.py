@@ -53,7 +53,7 @@ class Group:
         first = len(self.servers)
         for _ in range(number):
             peers = [f"--peer={server.address}" for server in self.servers]
-            server = self._make(f"s{next(self._numbers)}", *peers, *self.options)
+            server = ProbedServer(self.folder, f"s{next(self._numbers)}", free_ports(2), *peers, *self.options)
             server.program = self.program
             self._stack.callback(server.kill)
             self.servers.append(server)
@@ -63,6 +63,3 @@ class Group:
         oldest, self.servers = self.servers[:number], self.servers[number:]
         codes = end_all(oldest, signal)
         assert signal == SIGKILL or not any(codes.values()), f"the exit codes are {codes}"
-
-    def _make(self, name: str, *options: str) -> Server:
-        return ProbedServer(self.folder, name, free_ports(2), *options)

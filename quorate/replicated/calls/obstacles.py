@@ -16,8 +16,8 @@ from itertools import islice
 from time import monotonic
 from typing import Final
 
-from quorate.replicated.calls.call import Invocation, MethodCall
-from quorate.replicated.calls.contested_rows import used_ranges
+from quorate.replicated.calls.call import MethodCall, instances_of
+from quorate.replicated.calls.contention import used_ranges
 from quorate.replicated.calls.links import BatchLink, decoded
 from storage.kv.messages.commit_protocol import RANGES_MAX, Closed, FindClosed
 from storage.kv.messages.keys import key_bytes, key_text
@@ -66,12 +66,6 @@ def place_to_wait(call: MethodCall, scope: str, obstacles: Collection[str], *, h
     # A call that has to wait here too stays. Otherwise the calls for one hot row would scatter over several batchers,
     # which would then compete for that row.
     return "" if scope in places else min(places, default="")
-
-
-def instances_of(call: MethodCall) -> set[str]:
-    """The instances that a call is known to need."""
-    reached = {call.method.scope} if isinstance(call.method, Invocation) and call.method.scope else set()
-    return reached | call.transaction.other_scopes if call.runs else reached
 
 
 def scope_of(key: str) -> str:

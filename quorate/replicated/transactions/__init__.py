@@ -5,8 +5,7 @@ repeated when its commit loses. Each run has a `Transaction`, which reads from a
 itself. On a cluster the source is the client's `WorkingSet`, and in memory it is a `StoreSource`.
 
 - transaction.py: the reads and writes of one run
-- page_cache.py: the pages that its scans have brought
-- written_keys.py: its written keys in order, for scans and counts
+- scan_caches.py: the pages that its scans have brought, and its written keys in order
 - index_reads.py: its lookups in an index
 - offsets.py: skips the first rows of a range without fetching them
 - commit_encoding.py: turns finished runs into one command for the servers

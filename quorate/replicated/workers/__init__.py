@@ -18,7 +18,6 @@ The files are:
 - consume.py: `consume`, as a program calls it
 - consumers.py: takes jobs and works them off
 - jobs.py: a job in this process
-- job_states.py: the states of a job, and their transitions
 - ready_queues.py: which queue is next, for a consumer of one instance or of all
 - claims.py: takes items and ends their claims
 - claim_sender.py: sends and retries those requests
@@ -41,7 +40,6 @@ The files are:
 - schedule_clock.py: the time by which they are due
 - timetable.py: a schedule's record in the store, and when it appends
 - schedule_items.py: its item, which is fixed or comes from a function
-- item_identity.py: names a schedule's item alike in each release
 - cron.py: the due times of a cron expression
 - singletons.py: `singleton`
 """

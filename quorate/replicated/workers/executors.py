@@ -13,7 +13,7 @@ have all succeeded, and the consumer has recorded that when it was asked (`_go_o
 Both methods return a `Result`, which is (value, None) or (None, error), so they never raise a handler's error. They
 also keep the job up to date for the code that may have to stop it:
 
-- `job.note` records whether the handler is on a thread, where it cannot be interrupted (job_states.py).
+- `job.note` records whether the handler is on a thread, where it cannot be interrupted (jobs.py).
 - `job.task` is a coroutine's task, for cancelling it. `job.thread_id` lets the log say where a handler hangs.
 - A job with a time limit, and thus a finite `deadline`, is in the process's `timed_runs` while its handler runs. That
   is how overdue.py knows which handlers are still running after their limit.

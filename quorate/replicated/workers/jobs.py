@@ -1,7 +1,7 @@
 """`ClaimedJob`: an item of a queue, from when this process claims it until its claim ends.
 
 A *claim* is a lease on one item. claims.py makes a job for each item that the store hands out, and the consumer takes
-it through the states in job_states.py.
+it through the states below.
 
 The job is also the *fence* of its handler, which keeps the handler from writing without the claim. The context variable
 `FENCE` has the job while the handler runs, and each commit checks that the claim's key still exists. From its base
@@ -12,6 +12,31 @@ Three texts name a job:
 - Its `token` is the random text with which the consumer has asked for an item.
 - Its `claim` is the token and the item's name, as in `TOKEN/NAME`. It is different for each attempt.
 - Its `item_id` is the same for all attempts, so it shows whether an earlier attempt still runs (overdue.py).
+
+A job has these states:
+
+    claimed     The job has a slot, and no thread is working on it. Every job begins here, and a coroutine runs here.
+    alone       Like "claimed", but for a suspect whose turn has come.
+    on_thread   A thread runs the handler, so the job cannot be interrupted.
+    returned    The function has returned on its thread, so the job has succeeded.
+    timed_out   The job has exceeded its time limit. What its handler does afterwards no longer counts.
+    parked      The job keeps its claim without a slot. It waits for room in the store, for an earlier attempt, for its
+                turn to run alone, or for the request that ends its claim.
+
+The events are:
+
+    isolate       A suspect is about to run alone.
+    enter_thread  The job is handed to a thread.
+    return        The function has returned, and has left no coroutine to await.
+    leave_thread  The thread is done with the job. Unless `return` came first, it has raised or has left a coroutine.
+    time_out      The time limit has passed.
+    park, resume  The job gives up its slot, or gets one again.
+
+So a function that succeeds goes through "claimed", "on_thread" and "returned". One that raises goes from "on_thread"
+back to "claimed". A suspect's job does so too, because "alone" matters only before the handler begins. There it tells
+the consumer that the item has already waited for its turn.
+
+A job can lose its claim in any state, so its flag `is_over` records that separately.
 """
 
 import asyncio
@@ -22,12 +47,11 @@ from contextvars import Context
 from math import inf
 from time import monotonic
 from traceback import walk_stack
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias, get_args
 
 from quorate.client import Client
 from quorate.replicated.calls.client_loop import call_soon
 from quorate.replicated.calls.fence import FENCE, ClaimFence
-from quorate.replicated.workers.job_states import NEXT_STATE, Event, State
 from storage.kv.messages.claim_protocol import ClaimOutcome
 from storage.kv.messages.job_keys import TAG_START, tag_in
 from storage.kv.state.claims import ItemName
@@ -38,6 +62,22 @@ if TYPE_CHECKING:
 
 Result: TypeAlias = tuple[Any, BaseException | None]
 """What a call has returned, or what it has raised."""
+State: TypeAlias = Literal["claimed", "alone", "on_thread", "returned", "timed_out", "parked"]
+Event: TypeAlias = Literal["isolate", "enter_thread", "leave_thread", "return", "time_out", "park", "resume"]
+
+_TRANSITIONS: Final[dict[State, dict[Event, State]]] = {
+    "claimed": {"isolate": "alone", "enter_thread": "on_thread", "time_out": "timed_out", "park": "parked"},
+    "alone": {"enter_thread": "on_thread", "time_out": "timed_out", "park": "parked"},
+    "on_thread": {"return": "returned", "leave_thread": "claimed", "time_out": "timed_out", "park": "parked"},
+    "returned": {"time_out": "timed_out", "park": "parked"},
+    "timed_out": {"park": "parked"},
+    "parked": {"resume": "claimed"},
+}
+
+NEXT_STATE: Final[dict[State, dict[Event, State]]] = {
+    state: dict.fromkeys(get_args(Event), state) | changes for state, changes in _TRANSITIONS.items()
+}
+"""Any other event leaves the state as it is. For example, a function may return long after its job has timed out."""
 
 
 class ClaimedJob(ClaimFence):

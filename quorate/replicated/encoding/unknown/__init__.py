@@ -2,10 +2,8 @@
 
 - unknown_fields.py: the way in; read it first
 - decoded_parts.py: finds those fields when a row is read
-- item_sources.py: finds the stored JSON of each item of a list that was read
 - field_owners.py: decides which written record gets the fields
 - item_pairing.py: finds the old item of a list that a new one replaces
 - owner_errors.py: the error for fields whose owner is unclear
-- record_copies.py: tells whether a new record is a copy of an old one
 - merged_rows.py: adds the fields to a row's new JSON
 """

@@ -10,7 +10,7 @@ record in `users[1]` was read with an unknown `phone`:
     users[2] = replace(users.pop(1), age=3)      would be lost, so the command is refused.
 
 A new record inherits from the record whose place it takes, provided that no row holds that one any more, or that the
-new one was clearly made from it (record_copies.py). It does not inherit a *removed* field, which an earlier release of
+new one was clearly made from it (`is_made_from`). It does not inherit a *removed* field, which an earlier release of
 the class had: a program that erases a person with a blank record must not keep that person's old phone number. If we
 cannot tell whose fields are whose, we refuse the command, because a wrong guess would give one person's data to
 another.
@@ -28,12 +28,14 @@ serializer has changed its form, so that we cannot tell which of its records has
 from collections import defaultdict
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
+from enum import Enum
 from typing import Any
 
 from quorate.replicated.encoding.json_trees import (
     Envelope,
     canonical,
     children,
+    constants,
     is_record,
     members,
     omitted,
@@ -50,7 +52,6 @@ from quorate.replicated.encoding.unknown.owner_errors import (
     field_list,
     why_opaque,
 )
-from quorate.replicated.encoding.unknown.record_copies import is_made_from, may_be_copy, suggests_copy
 from quorate.replicated.encoding.value_paths import MissingFields
 from quorate.replicated.encoding.values import SCALARS, ValueCodec
 
@@ -325,3 +326,53 @@ class OwnerSearch:
 def refusal(write: RowWrite, why: str) -> TypeError:
     """The error that refuses a command because of this row."""
     return TypeError(f"{write.codec.label} cannot keep the unknown fields of {write.key!r}: {why}")
+
+
+def is_made_from(record: Any, part: DecodedPart) -> bool:
+    """Whether a new record holds an object that it can only have from the old one.
+
+    A copy has to get the unknown fields of its original, but nothing reports that a record was copied. So we go by
+    identity: `dataclasses.replace`, `attrs.evolve` and `model_copy` put the very same objects into the new record's
+    fields. After `new = replace(old, age=3)`, `new.name is old.name`. How much that proves depends on the object:
+
+        the shared object                        what follows
+        "Ann", 1000 or a list                    `is_made_from`: only the old record can have supplied it.
+        7 or "A", which Python keeps only once   `may_be_copy`, if at most one field differs.
+        None, True, "" or a default              Nothing, because unrelated records share those too.
+    """
+    return any(suggests_copy(item, record) and not _is_interned(item) for item in _shared(record, part))
+
+
+def may_be_copy(record: Any, part: DecodedPart) -> bool:
+    """Whether a new record may be a copy of an old one. This is weaker than `is_made_from`.
+
+    Two records may share a small number or a letter by chance, so that counts only if at most one field differs.
+    """
+    shared = _shared(record, part)
+    return is_made_from(record, part) or (
+        any(suggests_copy(item, record) for item in shared) and len(shared) >= len(part.held) - 1
+    )
+
+
+def suggests_copy(item: Any, record: Any) -> bool:
+    """Whether two records that share this object may be copies.
+
+    That does not follow for None, a bool, an enum's member, an empty value, or a default or a `Literal` of the record's
+    class, because unrelated records share those too.
+    """
+    kind: Any = type(record)
+    if item is None or isinstance(item, bool | Enum) or any(item is constant for constant in constants(kind)):
+        return False
+    return bool(item) if isinstance(item, int | str | bytes | tuple | frozenset) else True
+
+
+def _shared(record: Any, part: DecodedPart) -> list[Any]:
+    """The objects that a new record shares with an old one, as after `replace`, `evolve` or `model_copy`."""
+    return [item for name, item in members(record).items() if name in part.held and item is part.held[name]]
+
+
+def _is_interned(item: Any) -> bool:
+    """Whether Python keeps only one object with this value, as for small numbers and single letters."""
+    if isinstance(item, int):
+        return -5 <= item <= 256
+    return isinstance(item, str | bytes) and len(item) == 1

@@ -7,7 +7,7 @@ import pytest
 
 from quorate import Duplicate, change_rows, consume
 from quorate.replicated.classes import schema_of
-from quorate.replicated.workers.item_identity import identity_of
+from quorate.replicated.workers.schedule_items import identity_of
 from quorate.testing import MemoryClient, check_shape
 from tests.support.waiting import wait_until
 from tests.unit.quorate.replicated.releases import ARRAYS, KINDS, options, release

@@ -226,7 +226,7 @@ SECTIONS: Final = {
         Limit(
             "values that one revision replaces or removes in the range of a watch",
             _size,
-            "actors.web.etcd.feed RECORDS_BYTES_MAX",
+            "actors.web.etcd.feed PREVIOUS_BYTES_MAX",
             "further events of that revision have no `prev_kv`",
         ),
         Limit("keys that `move` loads at once", _count, "storage.kv.messages.etcd_protocol LOAD_KEYS_MAX", "refused"),

@@ -34,7 +34,7 @@ from actors.gossip.context import InitialState, Source, Wanted
 from actors.gossip.core import Swim
 from actors.gossip.events import DispatchError
 from actors.gossip.leave import ForceLeaveError
-from actors.gossip.member import GossipMember, Intent, Liveness, MemberRecord, MemberStatus, first_seen, record_error
+from actors.gossip.member import GossipMember, Intent, Liveness, MemberState, MemberStatus, first_seen, state_error
 from actors.gossip.state import CLOCK_RESERVE, RESERVE
 from actors.gossip.tags import TagsError, changed, tags_at_start, tags_error
 from actors.runtime.actor import Actor, AskError, Context, Sender, Timer, handles
@@ -497,8 +497,8 @@ class SerfWriter:
         error = tags_error(tags)
         if error:
             raise TagsError(f"{error} (counting both --tag and the tags that were set while the server was running)")
-        own = MemberRecord(identity.id, identity.name, identity.address, tags, state.incarnation + 1, lamport=0)
-        error = record_error(own)
+        own = MemberState(identity.id, identity.name, identity.address, tags, state.incarnation + 1, lamport=0)
+        error = state_error(own)
         if error:
             raise IdentityError(f"cannot join a cluster as {identity.name}: {error}")
         identity.adopt_cluster(state.cluster_id)
@@ -514,7 +514,7 @@ class SerfWriter:
                 given_tags=dict(identity.tags),
             )
         )
-        known = tuple(map(_remembered_record, state.members))
+        known = tuple(map(_remembered_state, state.members))
         heard = state.event_clock, state.query_clock
         return InitialState(own, identity.cluster_id, state.clock, reserved, *heard, known, wanted)
 
@@ -554,8 +554,8 @@ class SerfWriter:
             case messages.StoreTags(tags):
                 self.write(SerfWrite(tags=tags))
                 return
-            case messages.StoreMember(record):
-                write = SerfWrite(upsert=[_known_member(record)])
+            case messages.StoreMember(member):
+                write = SerfWrite(upsert=[_known_member(member)])
             case messages.DropMember(member_id):
                 write = SerfWrite(remove=[member_id])
             case messages.StoreEventClocks(events, queries):
@@ -574,12 +574,12 @@ class SerfWriter:
             self._gathered = []
 
 
-def _known_member(record: MemberRecord) -> KnownMember:
-    return KnownMember(record.id, record.name, record.address, record.status.value, record.incarnation, record.tags)
+def _known_member(member: MemberState) -> KnownMember:
+    return KnownMember(member.id, member.name, member.address, member.status.value, member.incarnation, member.tags)
 
 
-def _remembered_record(member: KnownMember) -> MemberRecord:
+def _remembered_state(member: KnownMember) -> MemberState:
     """A stored member as a record. Its Lamport time is not kept, so whatever is heard of it now is later."""
     liveness = Liveness.DEAD if member.status == MemberStatus.FAILED else Liveness.ALIVE
     intent = Intent.LEAVING if member.status == MemberStatus.LEAVING else Intent.JOIN
-    return MemberRecord(member.id, member.name, member.address, member.tags, member.incarnation, 0, liveness, intent)
+    return MemberState(member.id, member.name, member.address, member.tags, member.incarnation, 0, liveness, intent)

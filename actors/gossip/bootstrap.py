@@ -57,7 +57,7 @@ from msgspec import Struct
 
 from actors.gossip.cluster_name import differ, is_sound, present
 from actors.gossip.context import INFO, WARNING
-from actors.gossip.member import ADDRESS_CHARS_MAX, ID_CHARS_MAX, MemberRecord, record_error
+from actors.gossip.member import ADDRESS_CHARS_MAX, ID_CHARS_MAX, MemberState, state_error
 from actors.gossip.messages import BootstrapStatus, FoundCluster, MayFound, ReadLease
 from actors.gossip.same_deployment import DeploymentCheck, PeerMatch
 from storage.levels import allowed_level
@@ -348,10 +348,10 @@ class Bootstrap:
     def on_status(self, now: float, source: Source, status: BootstrapStatus) -> None:
         """Handle another founder's question or answer."""
         own, cluster_id = self._shared.members.own, self._shared.cluster_id
-        if not _is_sound(status) or status.record.id != source.id:
+        if not _is_sound(status) or status.member.id != source.id:
             self._shared.counts["ignored messages"] += 1
             return
-        if status.record.id == own.id:
+        if status.member.id == own.id:
             # This server has reached itself by another address. The question counts as its own answer, because the
             # links would not deliver an answer to their own server.
             self._answered(now, status)
@@ -374,8 +374,8 @@ class Bootstrap:
         If that cluster is intended, this server founds none. Without a backup target, that holds even if no further
         call comes.
         """
-        record = join.record
-        if not self._is_on or join.cluster_id in ("", self._ready) or record_error(record) or record.id != source.id:
+        member = join.member
+        if not self._is_on or join.cluster_id in ("", self._ready) or state_error(member) or member.id != source.id:
             return
         if join.app != self._config.app or differ(join.cluster_name, self._shared.cluster_name.written):
             return
@@ -386,7 +386,7 @@ class Bootstrap:
             # call stays until a successor has really served (`_replaced`), because the caller may have writes that it
             # has not uploaded to the target.
             earlier = self._callers.get(source.address)
-            if earlier and earlier.join.record.id == record.id and join.cluster_id in self._replaced:
+            if earlier and earlier.join.member.id == member.id and join.cluster_id in self._replaced:
                 del self._callers[source.address]
                 self._consider(now)
             return
@@ -420,19 +420,19 @@ class Bootstrap:
         """Follow the intended callers. The others are weighed again, since DNS and the target may tell more."""
         self._doubts = []
         for address, call in list(self._calls_heard.items()):
-            is_intended, record = call.is_from_peer or self._is_intended(call.join), call.join.record
+            is_intended, member = call.is_from_peer or self._is_intended(call.join), call.join.member
             if is_intended is None:
                 self._doubts.append(f"{address}: has invited this server to cluster {call.cluster_id}, {_IN_DOUBT}")
             elif not is_intended:
-                self._shared.note_once(INFO, f"{record.name} at {address} {_NOT_INTENDED}")
+                self._shared.note_once(INFO, f"{member.name} at {address} {_NOT_INTENDED}")
             elif address in self._callers or len(self._callers) < CALLERS_MAX:
                 if address not in self._callers:
                     line = (
-                        f"{record.name} has invited this server: joining its cluster {call.cluster_id} instead of "
+                        f"{member.name} has invited this server: joining its cluster {call.cluster_id} instead of "
                         "starting a new cluster"
                     )
                     self._shared.note(INFO, line)
-                    self._joiner.call_back(now, address, record.id)
+                    self._joiner.call_back(now, address, member.id)
                 self._callers[address] = self._calls_heard.pop(address)
 
     def _is_intended(self, join: Join) -> bool | None:
@@ -447,7 +447,7 @@ class Bootstrap:
             # The target is slow or down. Nothing is founded without it, so there is no harm in waiting. Only a caller
             # with the same DNS name is followed, once a read of the lease has failed (`on_lease` resets `begins_at`).
             return (match is PeerMatch.SAME_NAME and self._joiner.begins_at == -inf) or None
-        if join.cluster_id in self._owner or join.record.id in self._owner:
+        if join.cluster_id in self._owner or join.member.id in self._owner:
             # The caller's cluster owns the target. But the option may have been copied from another deployment along
             # with the key, so the peers must not contradict it.
             return match is not PeerMatch.NONE or not self._deployment.has_other_peers(join)
@@ -456,51 +456,51 @@ class Bootstrap:
 
     def _hear(self, now: float, status: BootstrapStatus) -> None:
         """Record another founder's status and the addresses that it knows, and warn if its settings differ."""
-        record = status.record
+        member = status.member
         if status.app != self._config.app:
             self._shared.note_once(
                 WARNING,
-                f"{record.name} at {record.address} runs the app {shortened(status.app)}, but this server runs "
+                f"{member.name} at {member.address} runs the app {shortened(status.app)}, but this server runs "
                 f"{self._config.app}, so no cluster is started. Give all servers the same --app",
             )
             return
         if not self._is_on:
             return
         if differ(status.cluster_name, name := self._shared.cluster_name.written):
-            self._heard.pop(record.id, None)
+            self._heard.pop(member.id, None)
             self._shared.note_once(
                 WARNING,
-                f"{record.name} at {record.address} is starting the cluster named {present(status.cluster_name)}, not "
+                f"{member.name} at {member.address} is starting the cluster named {present(status.cluster_name)}, not "
                 f"{present(name)}, so this server will not start a cluster with it. Check --peer, or give all servers "
                 "the same --cluster-name",
             )
             return
         if status.is_answer:
             self._answered(now, status)
-        if any(seed.member_id == record.id for seed in self._seeds.values()):
-            self._heard[record.id] = status
+        if any(seed.member_id == member.id for seed in self._seeds.values()):
+            self._heard[member.id] = status
         if not self._goes_by_name and status.expect == self._expect and self._lists_others(status):
             theirs = escaped(", ".join(status.peers)[:_SHOWN_PEERS_CHARS])
-            self._other_list = now, f"{record.name} at {record.address} has the peers {theirs}: {_SAME_LIST}"
+            self._other_list = now, f"{member.name} at {member.address} has the peers {theirs}: {_SAME_LIST}"
         # Founders with other peers belong together only if each leads to the other.
-        shares_peers = not self._has_other_peers(status) or (not status.is_answer and record.id in self._heard)
+        shares_peers = not self._has_other_peers(status) or (not status.is_answer and member.id in self._heard)
         if self._goes_by_name and status.addresses is not None and shares_peers:
-            for address in (record.address, *status.addresses):
+            for address in (member.address, *status.addresses):
                 self._name(now, address)
         if status.expect != self._expect:
             other = f"expects {status.expect} servers" if status.expect else "was started without --bootstrap-expect,"
             self._shared.note_once(
                 WARNING,
-                f"{record.name} at {record.address} {other} but this server expects {self._expect}, so no cluster is "
+                f"{member.name} at {member.address} {other} but this server expects {self._expect}, so no cluster is "
                 "started. Give all servers the same --bootstrap-expect",
             )
 
     def _answered(self, now: float, status: BootstrapStatus) -> None:
         """Record which server has answered at a seed."""
         if seed := self._seeds.get(status.asked):
-            seed.member_id, seed.answered_at = status.record.id, now
+            seed.member_id, seed.answered_at = status.member.id, now
         caller = self._callers.get(status.asked)
-        if self._is_lease_free and caller and caller.join.record.id != status.record.id:
+        if self._is_lease_free and caller and caller.join.member.id != status.member.id:
             # An empty founder has the caller's address now, so there is no need to wait until the call expires.
             del self._callers[status.asked]
 
@@ -543,7 +543,7 @@ class Bootstrap:
         else:
             self._found(self._set(now))
 
-    def _found(self, members: list[MemberRecord]) -> None:
+    def _found(self, members: list[MemberState]) -> None:
         names = ", ".join(member.name for member in members)
         who = f"all {len(members)} servers are ready ({names})" if len(members) > 1 else f"{names} is ready"
         self._shared.note(INFO, f"{who}: starting cluster {self._ready}")
@@ -558,7 +558,7 @@ class Bootstrap:
             FoundCluster(self._ready, [(member.id, member.name, member.address) for member in members], level)
         )
 
-    def _set(self, now: float) -> list[MemberRecord]:
+    def _set(self, now: float) -> list[MemberState]:
         """The set of rule 1, ordered by id. It is empty while something stands in the way of a plan."""
         if self._callers or any(self._gaps(now)):
             return []
@@ -569,10 +569,10 @@ class Bootstrap:
             return []
         return members
 
-    def _members(self, now: float) -> list[MemberRecord]:
+    def _members(self, now: float) -> list[MemberState]:
         """This server and the founders that have answered at its seeds, ordered by id."""
         ids = {seed.member_id for seed in self._seeds.values() if not self._is_passed(now, seed)}
-        others = [status.record for member_id, status in self._heard.items() if member_id in ids]
+        others = [status.member for member_id, status in self._heard.items() if member_id in ids]
         return sorted([self._shared.members.own, *others], key=lambda member: member.id)
 
     def _gaps(self, now: float) -> Iterator[str]:
@@ -611,7 +611,7 @@ class Bootstrap:
             return _DEAD_ADDRESS if self._goes_by_name else "no answer yet"
         return "" if status.expect == self._expect else f"expects {status.expect} servers, not {self._expect}"
 
-    def _fault(self, members: list[MemberRecord]) -> str:
+    def _fault(self, members: list[MemberState]) -> str:
         """Why these servers cannot be a cluster's founders, or ""."""
         if len(members) < self._expect:
             return f"the peers lead to only {len(members)} of the {self._expect} expected servers"
@@ -631,7 +631,7 @@ class Bootstrap:
         late = (peer for peer in self._peers if self._names.get(peer).as_of < self._planned_at)
         return [peer for peer in late if not self._is_name_passed(peer)]
 
-    def _are_all_ready(self, members: list[MemberRecord]) -> bool:
+    def _are_all_ready(self, members: list[MemberState]) -> bool:
         others = (member for member in members if member.id != self._shared.members.own_id)
         return bool(self._ready) and all(self._heard[other.id].ready == self._ready for other in others)
 
@@ -675,7 +675,7 @@ class Bootstrap:
         """A line for each name that has to stand for several servers, but gives one address that is none of theirs."""
         if not self._goes_by_name or now < self._began_at + VIRTUAL_QUIET_S:
             return []
-        real = {self._shared.members.own.address, *(status.record.address for status in self._heard.values())}
+        real = {self._shared.members.own.address, *(status.member.address for status in self._heard.values())}
         answers = {peer: self._names.get(peer).addresses for peer in self._peers}
         return [
             f"{peer} resolves only to {addresses[0]}, {_VIRTUAL_ADDRESS}"
@@ -697,7 +697,7 @@ class Bootstrap:
 def _is_sound(status: BootstrapStatus) -> bool:
     addresses = status.addresses or []
     return (
-        not record_error(status.record)
+        not state_error(status.member)
         and len(status.ready) in (0, _READY_CHARS)
         and status.level > 0
         and is_sound(status.cluster_name)
@@ -711,6 +711,6 @@ def _label(address: str, seed: _Seed) -> str:
     return address if seed.peer in ("", address) else f"{seed.peer} at {address}"
 
 
-def _cluster_id(members: Iterable[MemberRecord]) -> str:
+def _cluster_id(members: Iterable[MemberState]) -> str:
     text = "\n".join(f"{member.id}\t{member.name}\t{member.address}" for member in members)
     return blake2b(text.encode(), digest_size=_ID_BYTES).hexdigest()

@@ -18,7 +18,7 @@ from transport.util.text import shortened
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
-    from actors.gossip.member import MemberRecord
+    from actors.gossip.member import MemberState
 
 _ONE: Final = rf"[\w./-]{{1,{NAME_CHARS_MAX}}}"
 _WRITTEN: Final = re.compile(rf"({_ONE}:)?{_ONE}")
@@ -63,10 +63,10 @@ def name_in(tags: Mapping[str, str]) -> str:
     return written if is_sound(written) else ""
 
 
-def names_of(records: Iterable[MemberRecord]) -> list[str]:
+def names_of(members: Iterable[MemberState]) -> list[str]:
     """The names that the live members have, or else those of the members that have gone."""
-    named = [record for record in records if name_in(record.tags)]
-    return sorted({name_in(record.tags) for record in [member for member in named if member.is_live] or named})
+    named = [member for member in members if name_in(member.tags)]
+    return sorted({name_in(member.tags) for member in [one for one in named if one.is_live] or named})
 
 
 def ways_out(stored: str, given: str) -> str:
@@ -90,12 +90,12 @@ def why_not_start(given: str, own: Mapping[str, str], members: Iterable[Mapping[
     )
 
 
-def dispute(records: Iterable[MemberRecord]) -> str:
+def dispute(members: Iterable[MemberState]) -> str:
     """A warning if live members have different names and no rename covers them all, or "".
 
     That happens if they were named while they could not hear each other. They share their data, so none is shut out.
     """
-    holders = {name_in(record.tags): record.name for record in records if record.is_live and name_in(record.tags)}
+    holders = {name_in(member.tags): member.name for member in members if member.is_live and name_in(member.tags)}
     if not holders or any(all(covers(name, other) for other in holders) for name in holders):
         return ""
     named = ", ".join(f"{holder} calls it {present(name)}" for name, holder in sorted(holders.items()))

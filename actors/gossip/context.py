@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from random import Random
 
     from actors.gossip.config import GossipConfig
-    from actors.gossip.member import MemberRecord
+    from actors.gossip.member import MemberState
     from actors.shared.verdict import Succession
 
 # The levels of the logging module, for `GossipState.note`.
@@ -86,7 +86,7 @@ class Wanted(Struct, frozen=True):
 class InitialState(Struct, frozen=True):
     """The initial state of a run: what earlier runs have stored, and the start options."""
 
-    own: MemberRecord
+    own: MemberState
     """This server, with an incarnation never used before."""
     cluster_id: str
     """The cluster's id; "" for none yet."""
@@ -97,7 +97,7 @@ class InitialState(Struct, frozen=True):
     event_clock: int = 0
     query_clock: int = 0
     """Up to these Lamport times earlier runs have heard all user events, and all queries."""
-    remembered: tuple[MemberRecord, ...] = ()
+    remembered: tuple[MemberState, ...] = ()
     """The members known before, failed ones too; all are looked for again."""
     wanted: Wanted = Wanted()
 
@@ -190,7 +190,7 @@ class Deadlines:
 class GossipState:
     """One core's state that more than one part needs."""
 
-    def __init__(self, own: MemberRecord, cluster_id: str, config: GossipConfig, rng: Random) -> None:
+    def __init__(self, own: MemberState, cluster_id: str, config: GossipConfig, rng: Random) -> None:
         self.cluster_id = cluster_id
         """The cluster this server belongs to, or "". Set once: when this server is let in, or founds a cluster."""
         self.cluster_name = ClusterName()
@@ -250,16 +250,16 @@ class GossipState:
             self._said.add(text)
             self.note(level, text)
 
-    def changed(self, now: float, record: MemberRecord, old_status: str, *, forgotten: bool = False) -> None:
+    def changed(self, now: float, member: MemberState, old_status: str, *, forgotten: bool = False) -> None:
         """A member's status, name, address or tags changed: tell the rest of this server, and the core's other parts.
 
         The core acts on it at the end of the same call (`Swim._follow_up`).
         """
-        steps = self.timelines.get(record.id)
+        steps = self.timelines.get(member.id)
         reason = steps[-1].detail if steps else ""
-        self.out.append(MemberChanged(self.members.view(record, now), old_status, forgotten, reason))
-        if not forgotten and record.id != self.members.own_id:
-            self._changes.append((record.id, old_status))
+        self.out.append(MemberChanged(self.members.view(member, now), old_status, forgotten, reason))
+        if not forgotten and member.id != self.members.own_id:
+            self._changes.append((member.id, old_status))
 
     def take_changes(self) -> list[tuple[str, str]]:
         """(id, old status) of the other members that have changed, in order; the list is empty afterwards."""

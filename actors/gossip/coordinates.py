@@ -37,7 +37,7 @@ LATENCY_FILTER: Final = 3
 GRAVITY_RHO_S: Final = 150.0
 """The pull towards the origin is the square of the distance divided by this."""
 RTT_MAX_S: Final = 10.0
-PLACE_MAX_S: Final = 10 * RTT_MAX_S
+EXTENT_MAX_S: Final = 10 * RTT_MAX_S
 """The bound on each component of a valid coordinate, since round trips above RTT_MAX_S are ignored."""
 _NEAR_S: Final = 1e-6
 _WIRE: Final = struct.Struct(f"<{DIMENSIONS + 3}f")
@@ -60,9 +60,11 @@ class Coordinate(Struct, frozen=True, gc=False):
     def is_sound(self) -> bool:
         # Every comparison with NaN is false, so NaN fails these tests. `min` and `max` can skip a NaN in the vector,
         # which is why its sum is checked too.
-        fits = abs(self.adjustment) <= PLACE_MAX_S and 0 <= self.error <= ERROR_MAX and 0 <= self.height <= PLACE_MAX_S
+        fits = (
+            abs(self.adjustment) <= EXTENT_MAX_S and 0 <= self.error <= ERROR_MAX and 0 <= self.height <= EXTENT_MAX_S
+        )
         vector = self.vector
-        return fits and isfinite(sum(vector)) and -PLACE_MAX_S <= min(vector) <= max(vector) <= PLACE_MAX_S
+        return fits and isfinite(sum(vector)) and -EXTENT_MAX_S <= min(vector) <= max(vector) <= EXTENT_MAX_S
 
     def raw_distance_s(self, other: Coordinate) -> float:
         return dist(self.vector, other.vector) + self.height + other.height
@@ -118,9 +120,9 @@ class Coordinates:
             return False
         self._known[member_id] = data
         rtt_s = self._filtered_s(member_id, rtt_s)
-        place = self._apply_gravity(self._adjusted(self._vivaldi_step(other, rtt_s), other, rtt_s))
-        if place.is_sound:
-            self.own = place
+        coordinate = self._apply_gravity(self._adjusted(self._vivaldi_step(other, rtt_s), other, rtt_s))
+        if coordinate.is_sound:
+            self.own = coordinate
         else:
             self.resets += 1
             self.own = ORIGIN
@@ -142,28 +144,32 @@ class Coordinates:
         error = min(ERROR_MAX, CE * weight * wrongness + own.error * (1 - CE * weight))
         return self._apply_force(own, other, CC * weight * (rtt_s - distance_s), error)
 
-    def _adjusted(self, place: Coordinate, other: Coordinate, rtt_s: float) -> Coordinate:
+    def _adjusted(self, coordinate: Coordinate, other: Coordinate, rtt_s: float) -> Coordinate:
         """Update the adjustment term: half the mean error of recent estimates, which no Euclidean model captures."""
-        self._misses.append(rtt_s - place.raw_distance_s(other))
+        self._misses.append(rtt_s - coordinate.raw_distance_s(other))
         adjustment = sum(self._misses) / (2 * ADJUSTMENT_WINDOW)
-        return Coordinate(place.vector, place.error, adjustment, place.height)
+        return Coordinate(coordinate.vector, coordinate.error, adjustment, coordinate.height)
 
-    def _apply_gravity(self, place: Coordinate) -> Coordinate:
+    def _apply_gravity(self, coordinate: Coordinate) -> Coordinate:
         """Apply gravity towards the origin, without which all coordinates drift away together."""
-        return self._apply_force(place, ORIGIN, -((ORIGIN.distance_s(place) / GRAVITY_RHO_S) ** 2), place.error)
+        return self._apply_force(
+            coordinate, ORIGIN, -((ORIGIN.distance_s(coordinate) / GRAVITY_RHO_S) ** 2), coordinate.error
+        )
 
-    def _apply_force(self, place: Coordinate, other: Coordinate, force_s: float, error: float) -> Coordinate:
+    def _apply_force(self, coordinate: Coordinate, other: Coordinate, force_s: float, error: float) -> Coordinate:
         """The coordinate pushed away from another one, or pulled towards it by a negative force."""
-        apart_s = dist(place.vector, other.vector)
+        apart_s = dist(coordinate.vector, other.vector)
         if apart_s > _NEAR_S:
             share = force_s / apart_s
-            vector = tuple([mine + (mine - its) * share for mine, its in zip(place.vector, other.vector, strict=True)])
-            height = max(HEIGHT_MIN_S, place.height + (place.height + other.height) * share)
+            vector = tuple(
+                [mine + (mine - its) * share for mine, its in zip(coordinate.vector, other.vector, strict=True)]
+            )
+            height = max(HEIGHT_MIN_S, coordinate.height + (coordinate.height + other.height) * share)
         else:
             away = self._random_direction()
-            vector = tuple([mine + along * force_s for mine, along in zip(place.vector, away, strict=True)])
-            height = place.height
-        return Coordinate(vector, error, place.adjustment, height)
+            vector = tuple([mine + along * force_s for mine, along in zip(coordinate.vector, away, strict=True)])
+            height = coordinate.height
+        return Coordinate(vector, error, coordinate.adjustment, height)
 
     def _random_direction(self) -> Vector:
         """A random direction, to separate two equal coordinates."""

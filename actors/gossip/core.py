@@ -21,12 +21,12 @@ from actors.gossip.bootstrap import Bootstrap
 from actors.gossip.cluster_name import ClusterName, name_in, names_of, present
 from actors.gossip.context import GossipState
 from actors.gossip.coordinates import pack
-from actors.gossip.dissemination import RECORDS_PER_PART, Gossiper, StateExchange
+from actors.gossip.dissemination import STATES_PER_PART, Gossiper, StateExchange
 from actors.gossip.events import DispatchError, UserMessages
 from actors.gossip.failure_detector import Prober, Relays
 from actors.gossip.join import Joiner, JoinHandshake
 from actors.gossip.leave import LeaveAnnouncement, to_force
-from actors.gossip.member import PROCESS_GONE, Intent, MemberRecord, MemberStatus
+from actors.gossip.member import PROCESS_GONE, Intent, MemberState, MemberStatus
 from actors.gossip.name_conflicts import IdConflicts, NameConflicts
 from actors.gossip.peer_names import PeerNames
 from actors.gossip.report import Report
@@ -211,7 +211,7 @@ class Swim:
         self._local.retag(now, tags)
         return self._finish(now)
 
-    def force_leave(self, now: float, name: str, *, prune: bool = False) -> tuple[MemberRecord, list[Effect]]:
+    def force_leave(self, now: float, name: str, *, prune: bool = False) -> tuple[MemberState, list[Effect]]:
         """Declare that a failed member has left, and return its new record with the effects. Raises ForceLeaveError.
 
         `name` may also be an id. With `prune`, all members stop showing it, which also works for one that has left.
@@ -254,7 +254,7 @@ class Swim:
         self._joiner.explain(address, reason)
         self._joiner.undelivered(now, address)
         holder = self._members.holder_of_address(address)
-        if holder is not None and self.cluster_id and self._local.record.intent is not Intent.LEFT:
+        if holder is not None and self.cluster_id and self._local.state.intent is not Intent.LEFT:
             self._states.accuse(now, holder.id, reason)
         return self._finish(now)
 
@@ -313,8 +313,8 @@ class Swim:
         return self._local.tags
 
     @property
-    def own(self) -> MemberRecord:
-        return self._local.record
+    def own(self) -> MemberState:
+        return self._local.state
 
     def _must_be_ready(self) -> None:
         if not self.cluster_id:
@@ -328,10 +328,10 @@ class Swim:
 
     # --- messages that concern more than one part ---
 
-    def _learn(self, now: float, source: Source, records: list[MemberRecord]) -> None:
+    def _learn(self, now: float, source: Source, states: list[MemberState]) -> None:
         if self.cluster_id:
-            for record in records[:RECORDS_PER_PART]:
-                self._states.learn(now, record, source.id)
+            for state in states[:STATES_PER_PART]:
+                self._states.learn(now, state, source.id)
 
     def _on_join(self, now: float, source: Source, join: messages.Join) -> None:
         self._handshake.on_join(now, source, join)
@@ -342,21 +342,21 @@ class Swim:
         if ping.target != self._members.own_id:
             self._shared.send(source.address, messages.Stranger(ping.sequence, ping.target))
             return
-        self._learn(now, source, ping.records)
+        self._learn(now, source, ping.states)
         # The answer has the pinger's own record if it is not alive here, so that it can refute that. It has this
         # server's record if the ping had one, because the pinger's may be outdated.
         pinger = self._members.get(source.id)
         first = [] if pinger is None or pinger.status is MemberStatus.ALIVE else [pinger.id]
-        if any(record.id == self._members.own_id for record in ping.records):
+        if any(member.id == self._members.own_id for member in ping.states):
             first.append(self._members.own_id)
-        records = self._shared.broadcasts.take(now, first=first) if self.cluster_id else []
-        place, event_clock = pack(self._shared.coordinates.own), self._user_messages.events.clock
-        ack = messages.Ack(ping.sequence, ping.target, records, self._members.digest, place, event_clock)
+        states = self._shared.broadcasts.take(now, first=first) if self.cluster_id else []
+        coordinate, event_clock = pack(self._shared.coordinates.own), self._user_messages.events.clock
+        ack = messages.Ack(ping.sequence, ping.target, states, self._members.digest, coordinate, event_clock)
         self._shared.send(source.address, ack)
 
     def _on_ack(self, now: float, source: Source, ack: messages.Ack) -> None:
         """End this server's probe, or one that it relays. A direct answer also shows if news was missed."""
-        self._learn(now, source, ack.records)
+        self._learn(now, source, ack.states)
         if source.id == ack.target:
             self._prober.measure(now, ack)
         if not self._prober.answered(ack.sequence, ack.target) and not self._relays.acked(now, ack):
@@ -370,13 +370,13 @@ class Swim:
             self._prober.met_stranger(now, stranger)
 
     def _on_gossip(self, now: float, source: Source, gossip: messages.Gossip) -> None:
-        self._learn(now, source, gossip.records)
+        self._learn(now, source, gossip.states)
         self._user_messages.events.learn(gossip.events, source.id)
         self._user_messages.queries.learn(now, gossip.queries, source.id)
 
     def _on_notice(self, now: float, source: Source, notice: messages.LeaveNotice) -> None:
-        if notice.record.id == source.id:
-            self._learn(now, source, [notice.record])
+        if notice.member.id == source.id:
+            self._learn(now, source, [notice.member])
             self._shared.send(source.address, messages.LeaveNoticeAck(notice.sequence))
 
     # --- the beginning and the end of each call ---
@@ -404,10 +404,10 @@ class Swim:
     def _finish(self, now: float) -> list[Effect]:
         """React to the members that have changed during this call, find the next deadline, and return the effects."""
         for member_id, old_status in self._shared.take_changes():
-            record = self._members.get(member_id)
-            if record is not None:
-                self._follow_up(now, record, old_status)
-        if self.cluster_id and self._local.record.intent is not Intent.LEFT:
+            member = self._members.get(member_id)
+            if member is not None:
+                self._follow_up(now, member, old_status)
+        if self.cluster_id and self._local.state.intent is not Intent.LEFT:
             # Probing and gossip begin as soon as this server has a cluster. `start` does nothing if they are running.
             self._show_cluster_name(now)
             self._prober.start(now)
@@ -426,22 +426,22 @@ class Swim:
                 self._shared.out.append(messages.StoreTags(tags))
                 self._local.retag(now, tags)
 
-    def _follow_up(self, now: float, record: MemberRecord, old_status: str) -> None:
+    def _follow_up(self, now: float, member: MemberState, old_status: str) -> None:
         """React to a change of another member: check for a name conflict, and probe it or look for it."""
-        self._name_conflicts.on_change(now, record)
-        if record.status is MemberStatus.ALIVE and self.cluster_id:
-            self._shared.cluster_name.learn(name_in(record.tags))
-        if record.is_live and old_status in ("", MemberStatus.FAILED, MemberStatus.LEFT):
-            self._prober.admit(record.id)
-        if record.status is MemberStatus.FAILED:
-            self._joiner.look_for(now, record)
-        elif record.status is MemberStatus.SUSPECT:
-            self._greet_if_gone(now, record)
+        self._name_conflicts.on_change(now, member)
+        if member.status is MemberStatus.ALIVE and self.cluster_id:
+            self._shared.cluster_name.learn(name_in(member.tags))
+        if member.is_live and old_status in ("", MemberStatus.FAILED, MemberStatus.LEFT):
+            self._prober.admit(member.id)
+        if member.status is MemberStatus.FAILED:
+            self._joiner.look_for(now, member)
+        elif member.status is MemberStatus.SUSPECT:
+            self._greet_if_gone(now, member)
 
-    def _greet_if_gone(self, now: float, record: MemberRecord) -> None:
+    def _greet_if_gone(self, now: float, member: MemberState) -> None:
         """Ping a member whose process others report gone, to confirm that and to let it refute."""
-        told = any(accusation.evidence in PROCESS_GONE for accusation in record.accusers)
-        seen = any(accusation.by == self._members.own_id for accusation in record.accusers)
+        told = any(accusation.evidence in PROCESS_GONE for accusation in member.accusers)
+        seen = any(accusation.by == self._members.own_id for accusation in member.accusers)
         # Not every member of a large cluster needs to check, so on average `_GREETERS` of them do.
         if told and not seen and self._shared.rng.random() * self._members.live_count < _GREETERS:
-            self._prober.greet(now, record)
+            self._prober.greet(now, member)

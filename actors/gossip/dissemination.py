@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from actors.gossip.config import GossipConfig
     from actors.gossip.context import GossipState, Source
     from actors.gossip.events import UserMessages
-    from actors.gossip.member import MemberRecord
+    from actors.gossip.member import MemberState
     from actors.gossip.members import MemberTable
     from actors.gossip.state import MemberStates
 
@@ -35,7 +35,7 @@ LIGHTEST: Final = 16
 """The minimum wire size of a user event or query."""
 AHEAD: Final = 5
 """How many rounds of gossip a member may send early, beyond its one round per interval (`GossipTimer`, rule 2)."""
-RECORDS_PER_PART: Final = 500
+STATES_PER_PART: Final = 500
 """The most records in one message. A larger state travels in parts, each of which can be merged without the others."""
 
 
@@ -92,26 +92,26 @@ class Broadcasts(_BroadcastQueue[str]):
         """Queue a member's changed record, resetting its transmission count if it is queued already."""
         self._put(member_id, member_id)
 
-    def take(self, now: float, *, first: Iterable[str] = ()) -> list[MemberRecord]:
+    def take(self, now: float, *, first: Iterable[str] = ()) -> list[MemberState]:
         """The records for one message: those of the ids in `first`, and then queued ones up to `message_bytes`.
 
         A queued record stays in the queue until it has been taken `retransmit_limit` times.
         """
-        wanted = {record.id: record for member_id in first if (record := self._members.get(member_id)) is not None}
-        room = self._config.message_bytes - sum(record.weight for record in wanted.values())
+        wanted = {state.id: state for member_id in first if (state := self._members.get(member_id)) is not None}
+        room = self._config.message_bytes - sum(state.weight for state in wanted.values())
         for member_id in self._head():
-            record = self._members.get(member_id)
+            state = self._members.get(member_id)
             # One record always fits, or a large one would never be told.
-            if record is None or (wanted and record.weight > room):
+            if state is None or (wanted and state.weight > room):
                 continue
-            room -= record.weight
-            wanted[member_id] = record
+            room -= state.weight
+            wanted[member_id] = state
             self._count(member_id)
-        return [self.aged(record, now) for record in wanted.values()]
+        return [self.aged(state, now) for state in wanted.values()]
 
-    def aged(self, record: MemberRecord, now: float) -> MemberRecord:
+    def aged(self, state: MemberState, now: float) -> MemberState:
         """Add to a record how long its member has been gone, so that a newcomer forgets it when the others do."""
-        return record if record.is_live else replace(record, age_s=int(self._members.age_s(record.id, now)))
+        return state if state.is_live else replace(state, age_s=int(self._members.age_s(state.id, now)))
 
     def _head(self) -> list[str]:
         """The first ids of the queue, more than fit into a message: no record weighs less than 32 bytes."""
@@ -226,18 +226,18 @@ class StateExchange:
             self._shared.send(address, Sync(part, reply=reply and number == len(parts)))
 
     def on_sync(self, now: float, source: Source, sync: Sync) -> None:
-        self.learn(now, source, sync.records, tell=not (sync.welcome and source.id == self.welcomed_by))
+        self.learn(now, source, sync.states, tell=not (sync.welcome and source.id == self.welcomed_by))
         if sync.reply:
             self.send_all(now, source.address, reply=False)
 
-    def learn(self, now: float, source: Source, records: list[MemberRecord], *, tell: bool) -> None:
+    def learn(self, now: float, source: Source, states: list[MemberState], *, tell: bool) -> None:
         """Merge the records of one message.  tell: whether to rebroadcast the new ones."""
-        for record in records[:RECORDS_PER_PART]:
-            self._states.learn_from_exchange(now, record, source.id, tell=tell)
+        for state in states[:STATES_PER_PART]:
+            self._states.learn_from_exchange(now, state, source.id, tell=tell)
 
-    def parts(self, now: float) -> list[list[MemberRecord]]:
-        records = [self._shared.broadcasts.aged(record, now) for record in self._members]
-        return [records[start : start + RECORDS_PER_PART] for start in range(0, len(records), RECORDS_PER_PART)]
+    def parts(self, now: float) -> list[list[MemberState]]:
+        states = [self._shared.broadcasts.aged(state, now) for state in self._members]
+        return [states[start : start + STATES_PER_PART] for start in range(0, len(states), STATES_PER_PART)]
 
 
 class Gossiper:
@@ -286,7 +286,7 @@ class Gossiper:
             self._gossip(now)
         if now >= self._exchange_at:
             self._exchange_at = now + self._config.push_pull_s(self._members.live_count)
-            for partner in self._members.choose(1, lambda record: record.status is MemberStatus.ALIVE):
+            for partner in self._members.choose(1, lambda state: state.status is MemberStatus.ALIVE):
                 self._exchange.begin(partner.address)
                 self._user_messages.begin_sync(partner.address)
 
@@ -295,7 +295,7 @@ class Gossiper:
 
         A mismatch is ignored while either side has pending broadcasts, which are about to resolve it.
         """
-        if ack.records or self._has_news() or now < self._repair_at:
+        if ack.states or self._has_news() or now < self._repair_at:
             return
         differs = ack.digest != self._members.digest
         # This server's clock stops at the maximum, so without the `min` it would stay behind a higher claim for ever.
@@ -324,30 +324,30 @@ class Gossiper:
             self._shared.broadcasts.clear()
             self._shared.user_broadcasts.clear()
         for target in targets:
-            records = self._shared.broadcasts.take(now)
-            room = self._config.message_bytes - sum(record.weight for record in records)
-            messages = self._shared.user_broadcasts.take(room, alone=not records)
-            if records or messages:
+            states = self._shared.broadcasts.take(now)
+            room = self._config.message_bytes - sum(state.weight for state in states)
+            messages = self._shared.user_broadcasts.take(room, alone=not states)
+            if states or messages:
                 events = [message for message in messages if isinstance(message, UserEvent)]
                 queries = [message for message in messages if isinstance(message, UserQuery)]
-                self._shared.send(target.address, Gossip(records, events, queries))
+                self._shared.send(target.address, Gossip(states, events, queries))
 
-    def _next_targets(self, now: float) -> list[MemberRecord]:
-        targets: dict[str, MemberRecord] = {}
+    def _next_targets(self, now: float) -> list[MemberState]:
+        targets: dict[str, MemberState] = {}
         # The first pass uses up the present order, and the second takes the rest from a newly shuffled one.
         for _ in range(2):
             while self._order and len(targets) < self._config.gossip_nodes:
-                record = self._members.get(self._order.pop())
-                if record is not None and self._hears_gossip(now, record):
-                    targets[record.id] = record
+                state = self._members.get(self._order.pop())
+                if state is not None and self._hears_gossip(now, state):
+                    targets[state.id] = state
             if len(targets) == self._config.gossip_nodes:
                 break
-            self._order = [record.id for record in self._members.others()]
+            self._order = [state.id for state in self._members.others()]
             self._shared.rng.shuffle(self._order)
         return list(targets.values())
 
-    def _hears_gossip(self, now: float, record: MemberRecord) -> bool:
+    def _hears_gossip(self, now: float, state: MemberState) -> bool:
         """Whether to gossip to a member: it is live, or failed so recently that it may still refute."""
-        if record.status is MemberStatus.FAILED:
-            return self._members.age_s(record.id, now) < self._config.gossip_to_dead_s
-        return record.is_live
+        if state.status is MemberStatus.FAILED:
+            return self._members.age_s(state.id, now) < self._config.gossip_to_dead_s
+        return state.is_live

@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Hashable, Iterable, Iterator
 
     from actors.gossip.context import GossipState, InitialState, Source
-    from actors.gossip.member import MemberRecord
+    from actors.gossip.member import MemberState
     from actors.gossip.messages import Joined
 
 KEPT_MAX: Final = 512
@@ -241,7 +241,7 @@ class Queries:
         for node in query.nodes:
             if not self._members.named(node):
                 raise DispatchError(f"there is no member named {node!r}; run 'members' to list them")
-        expected = {record.id for record in self._members if record.is_live and _matches_filters(query, record)}
+        expected = {member.id for member in self._members if member.is_live and _matches_filters(query, member)}
         self._asked[query.id] = AskedQuery(query, now + query.timeout_s, expected, set(), set(), set())
         started = QueryStarted(query.id, query.timeout_s, self._members.names_of(expected))
         self._shared.out.append(started)
@@ -350,7 +350,7 @@ class Queries:
         else:
             self._shared.send(origin.address, reply)
             for carrier in self._members.choose(
-                query.relays, lambda record: record.status is MemberStatus.ALIVE and record.id != origin.id
+                query.relays, lambda member: member.status is MemberStatus.ALIVE and member.id != origin.id
             ):
                 self._shared.send(carrier.address, QueryRelay(origin.id, reply))
 
@@ -365,11 +365,11 @@ class Queries:
         self._shared.out.append(QueryDone(query_id, self._members.names_of(missing)))
 
 
-def _matches_filters(query: UserQuery, record: MemberRecord) -> bool:
+def _matches_filters(query: UserQuery, member: MemberState) -> bool:
     """Whether the filters of a query let a member through: any of the names, and all of the tags."""
-    if query.nodes and record.name not in query.nodes and record.id not in query.nodes:
+    if query.nodes and member.name not in query.nodes and member.id not in query.nodes:
         return False
-    return all(name in record.tags and compiled(value).matches(record.tags[name]) for name, value in query.tags.items())
+    return all(name in member.tags and compiled(value).matches(member.tags[name]) for name, value in query.tags.items())
 
 
 class Recent[T]:

@@ -24,7 +24,7 @@ from transport.frozen_texts import ADDRESS_TAKEN
 
 if TYPE_CHECKING:
     from actors.gossip.context import GossipState, Source
-    from actors.gossip.member import MemberRecord
+    from actors.gossip.member import MemberState
     from actors.gossip.state import MemberStates
 
 SILENT = "no answer to a probe"
@@ -38,7 +38,7 @@ _RELAY_SHARE = 0.8
 class Probe(Struct):
     """One probe of one member."""
 
-    target: MemberRecord
+    target: MemberState
     sequence: int
     started: float
     direct_until: float
@@ -122,14 +122,14 @@ class Prober:
         if self.answered(stranger.sequence, stranger.target):
             self._states.accuse(now, stranger.target, ADDRESS_TAKEN)
 
-    def greet(self, now: float, target: MemberRecord) -> None:
+    def greet(self, now: float, target: MemberState) -> None:
         """Send a suspect an extra ping, without waiting for an ack.
 
         If the suspect is alive, it learns of the suspicion and refutes it. If its process is gone, the connection is
         refused, and this server becomes a further accuser.
         """
-        records = self._shared.broadcasts.take(now, first=(target.id,))
-        self._shared.send(target.address, Ping(self._shared.sequence(), target.id, records))
+        states = self._shared.broadcasts.take(now, first=(target.id,))
+        self._shared.send(target.address, Ping(self._shared.sequence(), target.id, states))
 
     def _begin(self, now: float) -> None:
         target = self._next_target()
@@ -142,17 +142,17 @@ class Prober:
         self._shared.counts["probes"] += 1
         # A suspect gets its own record with the ping, so that it can refute the suspicion at once (Lifeguard's buddy).
         buddy = () if target.liveness is Liveness.ALIVE else (target.id,)
-        records = self._shared.broadcasts.take(now, first=buddy)
-        self._shared.send(target.address, Ping(probe.sequence, target.id, records))
+        states = self._shared.broadcasts.take(now, first=buddy)
+        self._shared.send(target.address, Ping(probe.sequence, target.id, states))
 
-    def _next_target(self) -> MemberRecord | None:
+    def _next_target(self) -> MemberState | None:
         # The first pass uses up the present round, and the second begins a newly shuffled one.
         for _ in range(2):
             while self._round:
-                record = self._members.get(self._round.pop())
-                if record is not None and record.is_live and record.id != self._members.own_id:
-                    return record
-            self._round = [record.id for record in self._members.others() if record.is_live]
+                member = self._members.get(self._round.pop())
+                if member is not None and member.is_live and member.id != self._members.own_id:
+                    return member
+            self._round = [member.id for member in self._members.others() if member.is_live]
             self._shared.rng.shuffle(self._round)
         return None
 
@@ -164,7 +164,7 @@ class Prober:
         self._shared.counts["indirect probes"] += 1
         relays = self._members.choose(
             self._shared.config.indirect_probes,
-            lambda record: record.status is MemberStatus.ALIVE and record.id != target.id,
+            lambda member: member.status is MemberStatus.ALIVE and member.id != target.id,
         )
         wait_s = (probe.until - now) * _RELAY_SHARE
         for relay in relays:
@@ -223,15 +223,15 @@ class Relays:
             return
         sequence = self._shared.sequence()
         self._relays[sequence] = Relay(source.address, request.sequence, request.target, now + request.wait_s)
-        records = self._shared.broadcasts.take(now, first=(request.target,))
-        self._shared.send(request.address, Ping(sequence, request.target, records))
+        states = self._shared.broadcasts.take(now, first=(request.target,))
+        self._shared.send(request.address, Ping(sequence, request.target, states))
 
     def acked(self, now: float, ack: Ack) -> bool:
         """Handle a target's ack.  Returns False if it matches no indirect probe, or is late."""
         relay = self._take(ack)
         if relay is not None:
-            records = self._shared.broadcasts.take(now, first=(relay.target,))
-            self._shared.send(relay.asker, Ack(relay.sequence, relay.target, records))
+            states = self._shared.broadcasts.take(now, first=(relay.target,))
+            self._shared.send(relay.asker, Ack(relay.sequence, relay.target, states))
         return relay is not None
 
     def met_stranger(self, stranger: Stranger) -> bool:

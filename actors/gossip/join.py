@@ -23,7 +23,7 @@ from msgspec import Struct
 
 from actors.gossip.cluster_name import differ, is_sound, names_of, present, ways_out
 from actors.gossip.context import INFO, WARNING, Deadlines
-from actors.gossip.member import Intent, MemberStatus, record_error
+from actors.gossip.member import Intent, MemberStatus, state_error
 from actors.gossip.messages import (
     ID_TAKEN,
     MYSELF,
@@ -50,7 +50,7 @@ if TYPE_CHECKING:
     from actors.gossip.context import GossipState, Source
     from actors.gossip.dissemination import StateExchange
     from actors.gossip.events import UserMessages
-    from actors.gossip.member import MemberRecord
+    from actors.gossip.member import MemberState
     from actors.gossip.members import MemberTable
     from actors.gossip.name_conflicts import NameConflicts
     from actors.gossip.second_cluster import FounderCalls, OtherClusters
@@ -152,7 +152,7 @@ class Joiner:
                 self._deadlines.set(target.address, now)
         self._target(now + self._config.join_retry_min_s, address).member_id = member_id
 
-    def look_for(self, now: float, member: MemberRecord) -> None:
+    def look_for(self, now: float, member: MemberState) -> None:
         """Start reconnecting to a failed member's last address."""
         if member.address not in self._targets and len(self._targets) >= TARGETS_MAX:
             return
@@ -173,7 +173,7 @@ class Joiner:
         if not was_recent and not target.nonce:
             self._deadlines.set(target.address, now)
 
-    def look_for_all(self, now: float, members: list[MemberRecord]) -> None:
+    def look_for_all(self, now: float, members: list[MemberState]) -> None:
         """Reconnect to these members, as after a restart.  A few at a time: the first to answer reports the rest."""
         self._shared.rng.shuffle(members)
         members.sort(key=lambda member: not member.is_live)
@@ -302,7 +302,7 @@ class Joiner:
         """
         if not target.is_peer or self._members.holder_of_address(target.address) is not None:
             return False
-        counts = Counter(record.status for record in self._members)
+        counts = Counter(member.status for member in self._members)
         return counts[MemberStatus.FAILED] + counts[MemberStatus.SUSPECT] >= counts[MemberStatus.ALIVE]
 
     def _under_way(self, nonce: int) -> JoinTarget | None:
@@ -321,7 +321,7 @@ class Joiner:
         holder = self._members.holder_of_address(target.address)
         expected = self._members.get(target.member_id)
         if target.is_peer:
-            is_vacant = all(record is None or record.status is not MemberStatus.ALIVE for record in (holder, expected))
+            is_vacant = all(member is None or member.status is not MemberStatus.ALIVE for member in (holder, expected))
             return is_vacant or self._may_lead_to_more(target)
         # A failed or suspect member is looked for at its last address, until it is alive again or has moved.
         lost = expected is not None and expected.status in (MemberStatus.FAILED, MemberStatus.SUSPECT)
@@ -443,7 +443,7 @@ class JoinHandshake:
         self._shared.has_met = True
         self._shared.cluster_name.learn(join.cluster_name)
         self._shared.turned_away.remove(source.address)
-        self._states.learn(now, join.record, join.record.id)
+        self._states.learn(now, join.member, join.member.id)
         # Servers that meet also share the addresses at which founders would wait, so that every member calls there.
         self._calls.learn(now, join.founders or {})
         first, *rest = self._exchange.parts(now)
@@ -474,7 +474,7 @@ class JoinHandshake:
         alone = len(self._members) == 1
         # A newcomer does not broadcast the records that it gets, also in later parts, because the others know them.
         self._exchange.welcomed_by = source.id if alone else ""
-        self._exchange.learn(now, source, joined.records, tell=not alone)
+        self._exchange.learn(now, source, joined.states, tell=not alone)
         if self._joiner.answered(now, joined.nonce, source.id) and (met is None or not met.is_live):
             self._shared.note(INFO, f"met {self._members.name_of(source.id)} at {source.address}")
         if not alone:
@@ -508,15 +508,15 @@ class JoinHandshake:
 
     def _refusal(self, now: float, source: Source, join: Join) -> tuple[str, str]:
         """The code of a refusal and its reason for people, or two empty strings if the server may join."""
-        record, own, cluster_id = join.record, self._members.own, self._shared.cluster_id
-        error = record_error(record) or (
-            "" if record.id == source.id else "the member record describes a different server"
+        member, own, cluster_id = join.member, self._members.own, self._shared.cluster_id
+        error = state_error(member) or (
+            "" if member.id == source.id else "the member record describes a different server"
         )
         if error or not is_sound(join.cluster_name):
             return UNSOUND, error or "the cluster name is invalid"
-        if record.id == own.id and record.address == own.address:
+        if member.id == own.id and member.address == own.address:
             return MYSELF, "that is this server itself"
-        if record.id == own.id:
+        if member.id == own.id:
             return ID_TAKEN, (
                 f"{own.name} at {own.address} has the same id {own.id}, so one data directory is a copy of the other. "
                 "Start the copy with an empty --data-dir"
@@ -525,7 +525,7 @@ class JoinHandshake:
             return elsewhere
         if join.app != self._shared.config.app:
             return OTHER_APP, (
-                f"{record.name} at {record.address} runs the app {shortened(join.app)}, but {own.name} at "
+                f"{member.name} at {member.address} runs the app {shortened(join.app)}, but {own.name} at "
                 f"{own.address} runs {self._shared.config.app}. All servers of a cluster must run the same app (start "
                 "--app)"
             )
@@ -538,14 +538,14 @@ class JoinHandshake:
             return NOT_READY, f"{own.name} at {own.address} {why}"
         # A server that returns from a partition is let in even if its name is taken. Otherwise the two sides could
         # never meet again if each server had a namesake on the other side.
-        return ("", "") if join.has_met else self._name_taken(now, record)
+        return ("", "") if join.has_met else self._name_taken(now, member)
 
     def _belongs_elsewhere(self, source: Source, join: Join) -> tuple[str, str] | None:
         """The code and the reason if the server has another cluster or is looking for another, and otherwise None."""
         cluster_id, name = self._shared.cluster_id, self._shared.cluster_name.written
         if join.cluster_id == cluster_id:
             return None
-        theirs, ours = (f"{record.name} at {record.address}" for record in (join.record, self._members.own))
+        theirs, ours = (f"{member.name} at {member.address}" for member in (join.member, self._members.own))
         if join.cluster_id:
             return NEIGHBOUR if self._other_clusters.deployment.is_stranger(source, join) else OTHER_CLUSTER, (
                 f"{theirs} belongs to cluster {join.cluster_id} and {ours} to cluster {cluster_id}, and two clusters "
@@ -563,25 +563,25 @@ class JoinHandshake:
             )
         return None
 
-    def _name_taken(self, now: float, record: MemberRecord) -> tuple[str, str]:
+    def _name_taken(self, now: float, member: MemberState) -> tuple[str, str]:
         """The refusal if another live member has this server's name, or two empty strings.
 
         NOT_READY makes the server try again, because the holder of the name may turn out to be dead.
         """
-        namesake = self._members.namesake(record)
-        known = self._members.get(record.id)
+        namesake = self._members.namesake(member)
+        known = self._members.get(member.id)
         # A live member may meet again under the name that it has: it is one of us already.
-        is_member = known is not None and known.is_live and known.name == record.name
+        is_member = known is not None and known.is_live and known.name == member.name
         if namesake is None or is_member:
             return "", ""
         taken = (
-            f"the name {record.name} is taken by {namesake.id} at {namesake.address}, which is {namesake.status.value}"
+            f"the name {member.name} is taken by {namesake.id} at {namesake.address}, which is {namesake.status.value}"
         )
         if namesake.status is not MemberStatus.ALIVE:
             return NOT_READY, taken
         if not self._name_conflicts.confirms_life(now, namesake):
             return NOT_READY, f"{taken}; checking whether that server is still alive"
-        return NAME_TAKEN, f"{taken}. Start {record.address} with a different --name, or stop the other server"
+        return NAME_TAKEN, f"{taken}. Start {member.address} with a different --name, or stop the other server"
 
     def _refuse(self, now: float, source: Source, join: Join, code: str, reason: str) -> None:
         self._shared.counts["refused joins"] += 1
@@ -592,7 +592,7 @@ class JoinHandshake:
         elif code != NOT_READY:
             self._shared.note_once(WARNING, f"refused to let {source.address} join: {reason}")
             # A record that is not sound may hold anything.
-            self._shared.turned_away.add(now, source.address, "" if code == UNSOUND else join.record.name, reason)
+            self._shared.turned_away.add(now, source.address, "" if code == UNSOUND else join.member.name, reason)
         self._shared.send(
             source.address,
             JoinRefused(
@@ -611,7 +611,7 @@ class JoinHandshake:
 
         Usually the member refuses the `Join` itself, but it cannot do so before it has learned its cluster's name.
         """
-        own, names = self._shared.cluster_name.written, names_of(joined.records)
+        own, names = self._shared.cluster_name.written, names_of(joined.states)
         if not names or not all(differ(own, name) for name in names):
             return False
         reason = _other_name(source.address, names[0], own)

@@ -14,7 +14,7 @@ from actors.gossip.messages import LeaveDone, LeaveNotice
 
 if TYPE_CHECKING:
     from actors.gossip.context import GossipState, Source
-    from actors.gossip.member import MemberRecord
+    from actors.gossip.member import MemberState
     from actors.gossip.members import MemberTable
     from actors.gossip.messages import LeaveNoticeAck, LeavePhase
     from actors.gossip.state import LocalMember
@@ -56,10 +56,10 @@ class LeaveAnnouncement:
         """Announce a phase. If an earlier one is still under way, it ends now with its own `LeaveDone`."""
         self._end()
         self._local.announce(now, _INTENTS[phase])
-        told = self._shared.members.choose(TOLD_MAX, lambda record: record.is_live)
+        told = self._shared.members.choose(TOLD_MAX, lambda member: member.is_live)
         self._phase = phase
         self._sequence = self._shared.sequence()
-        self._missing = {record.id for record in told}
+        self._missing = {member.id for member in told}
         self._until = now + self._shared.config.leave_timeout_s
         self._send_notices(now)
         self._end_if_done()
@@ -83,17 +83,17 @@ class LeaveAnnouncement:
     def _send_notices(self, now: float) -> None:
         self._notices += 1
         self._again_at = now + self._shared.config.gossip_interval_s
-        for record in self._awaited():
-            self._shared.send(record.address, LeaveNotice(self._sequence, self._local.record))
+        for member in self._awaited():
+            self._shared.send(member.address, LeaveNotice(self._sequence, self._local.state))
 
-    def _awaited(self) -> list[MemberRecord]:
+    def _awaited(self) -> list[MemberState]:
         """The members that have yet to acknowledge it, without those that have died or left meanwhile."""
         missing = (self._shared.members.get(member_id) for member_id in sorted(self._missing))
-        return [record for record in missing if record is not None and record.is_live]
+        return [member for member in missing if member is not None and member.is_live]
 
     def _end_if_done(self) -> None:
         """End the phase if nobody is awaited, or if somebody has answered and only the silent members are left."""
-        if all(self._acknowledged and record.id in self._silent for record in self._awaited()):
+        if all(self._acknowledged and member.id in self._silent for member in self._awaited()):
             self._end()
 
     def _end(self) -> None:
@@ -109,24 +109,24 @@ class LeaveAnnouncement:
         self._until = self._again_at = inf
 
 
-def to_force(members: MemberTable, name: str, *, prune: bool) -> MemberRecord:
+def to_force(members: MemberTable, name: str, *, prune: bool) -> MemberState:
     """Find the member that `force-leave` means by a name or an id. Raises ForceLeaveError.
 
     Among several members of one name, a failed member is chosen, because it cannot leave by itself. A live member is
     refused, because it would object, and Raft would meanwhile remove a voter only to add it again. `prune` says that
     the member is to be forgotten at once.
     """
-    found = [record for record in members.named(name) if record.id != members.own_id]
-    exact = [record for record in found if record.id == name]
-    failed = [record for record in found if record.status is MemberStatus.FAILED]
-    live = [record for record in found if record.is_live]
+    found = [member for member in members.named(name) if member.id != members.own_id]
+    exact = [member for member in found if member.id == name]
+    failed = [member for member in found if member.status is MemberStatus.FAILED]
+    live = [member for member in found if member.is_live]
     choice = exact or failed or live or found[:1]
     if not choice and name in (members.own.name, members.own_id):
         raise ForceLeaveError(f"{name} is this server itself: use 'leave' instead")
     if not choice:
         raise ForceLeaveError(f"there is no member named {name}; run 'members' to list them")
     if len(choice) > 1:
-        ids = ", ".join(record.id for record in choice)
+        ids = ", ".join(member.id for member in choice)
         raise ForceLeaveError(f"{len(choice)} members are named {name}: give the id of one of them ({ids})")
     member = choice[0]
     if member.status is MemberStatus.ALIVE:

@@ -1,4 +1,4 @@
-"""The `MemberRecord` holds what gossip knows about one server, and determines that server's status.
+"""The `MemberState` holds what gossip knows about one server, and determines that server's status.
 
 Members tell each other about servers only through records. A record has two parts. Each part can only increase, so it
 does not matter in which order records arrive.
@@ -78,7 +78,7 @@ class Accusation(Struct, frozen=True, array_like=True):
         return is_short and self.by.isprintable() and self.evidence.isprintable()
 
 
-class MemberRecord(Struct, frozen=True, array_like=True):
+class MemberState(Struct, frozen=True, array_like=True):
     """What is known of one server, in the form it travels in.
 
     It is encoded as an array without field names, because two members may exchange a thousand records at once.
@@ -151,45 +151,45 @@ class GossipMember(Struct, frozen=True):
     """For how long it has been failed, left or suspect here; 0 for an alive member."""
 
 
-def record_error(record: MemberRecord) -> str:
+def state_error(state: MemberState) -> str:
     """Which limit a record breaks, or "".  Such a record is dropped, since no correct member sends one."""
-    if not (0 < len(record.id) <= ID_CHARS_MAX and 0 < len(record.name) <= NAME_CHARS_MAX):
+    if not (0 < len(state.id) <= ID_CHARS_MAX and 0 < len(state.name) <= NAME_CHARS_MAX):
         return "the id or the name has an invalid length"
-    if not 0 < len(record.address) <= ADDRESS_CHARS_MAX:
+    if not 0 < len(state.address) <= ADDRESS_CHARS_MAX:
         return "the address has an invalid length"
-    if sum(len(key) + len(value) for key, value in record.tags.items()) > TAG_CHARS_MAX:
+    if sum(len(key) + len(value) for key, value in state.tags.items()) > TAG_CHARS_MAX:
         return f"the tags have more than {TAG_CHARS_MAX} characters"
-    texts = (record.id, record.name, record.address, *record.tags, *record.tags.values())
+    texts = (state.id, state.name, state.address, *state.tags, *state.tags.values())
     if not all(map(str.isprintable, texts)):
         # They are shown on terminals and written into logs, where a line break would begin a line of its own.
         return "the name, the address or a tag contains unprintable characters"
-    if not (0 <= record.incarnation <= COUNTER_MAX and 0 <= record.lamport <= COUNTER_MAX):
+    if not (0 <= state.incarnation <= COUNTER_MAX and 0 <= state.lamport <= COUNTER_MAX):
         return "a counter is out of range"
-    if len(record.accusers) > ACCUSERS_MAX or not all(accusation.is_sound for accusation in record.accusers):
+    if len(state.accusers) > ACCUSERS_MAX or not all(accusation.is_sound for accusation in state.accusers):
         return "the list of accusers is too long, or an accuser is too long or unprintable"
-    return "" if 0 <= record.age_s <= AGE_S_MAX else "the age is out of range"
+    return "" if 0 <= state.age_s <= AGE_S_MAX else "the age is out of range"
 
 
-def merge(known: MemberRecord, record: MemberRecord) -> MemberRecord:
+def merge(known: MemberState, state: MemberState) -> MemberState:
     """Merge two records about a member.  Returns `known` itself if the other adds nothing."""
-    if record.incarnation > known.incarnation:
+    if state.incarnation > known.incarnation:
         # The intent is merged separately below, because it goes by the Lamport time and not by the incarnation.
-        merged = replace(record, lamport=known.lamport, intent=known.intent, age_s=0)
-    elif record.incarnation < known.incarnation:
+        merged = replace(state, lamport=known.lamport, intent=known.intent, age_s=0)
+    elif state.incarnation < known.incarnation:
         merged = known
     else:
-        merged = _merge_liveness(known, record)
-    if (record.lamport, record.intent) > (known.lamport, known.intent):
-        merged = replace(merged, lamport=record.lamport, intent=record.intent)
+        merged = _merge_liveness(known, state)
+    if (state.lamport, state.intent) > (known.lamport, known.intent):
+        merged = replace(merged, lamport=state.lamport, intent=state.intent)
     return merged
 
 
-def _merge_liveness(known: MemberRecord, record: MemberRecord) -> MemberRecord:
+def _merge_liveness(known: MemberState, state: MemberState) -> MemberState:
     accusers = known.accusers
     # A dead member gets no further accusers, because each one would change the record and have it broadcast again.
-    if record.liveness is not Liveness.ALIVE and known.liveness is not Liveness.DEAD:
-        accusers = add_accusers(accusers, record.accusers)
-    liveness = max(known.liveness, record.liveness)
+    if state.liveness is not Liveness.ALIVE and known.liveness is not Liveness.DEAD:
+        accusers = add_accusers(accusers, state.accusers)
+    liveness = max(known.liveness, state.liveness)
     if (liveness, accusers) == (known.liveness, known.accusers):
         return known
     return replace(known, liveness=liveness, accusers=accusers)

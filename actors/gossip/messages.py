@@ -17,7 +17,7 @@ from typing import Final, Literal
 
 from msgspec import Struct, field
 
-from actors.gossip.member import COUNTER_MAX, ID_CHARS_MAX, NAME_CHARS_MAX, GossipMember, MemberRecord
+from actors.gossip.member import COUNTER_MAX, ID_CHARS_MAX, NAME_CHARS_MAX, GossipMember, MemberState
 from actors.gossip.pattern import PatternError, compiled
 from actors.shared.verdict import Succession
 from transport.wire import message
@@ -191,7 +191,7 @@ class Ping(Struct, frozen=True, array_like=True):
 
     sequence: int
     target: str
-    records: list[MemberRecord]
+    states: list[MemberState]
 
 
 @message("gossip.ack", urgent=True)
@@ -200,7 +200,7 @@ class Ack(Struct, frozen=True, array_like=True):
 
     sequence: int
     target: str
-    records: list[MemberRecord]
+    states: list[MemberState]
     digest: int = 0
     """The answering server's `MemberTable.digest`; 0 from a relay."""
     coordinate: bytes = b""
@@ -242,7 +242,7 @@ class PingRequest(Struct, frozen=True, array_like=True):
 class Gossip(Struct, frozen=True):
     """A batch of broadcasts."""
 
-    records: list[MemberRecord] = field(name="claims")
+    states: list[MemberState] = field(name="claims")
     events: list[UserEvent] = field(default_factory=list)
     queries: list[UserQuery] = field(default_factory=list)
 
@@ -264,7 +264,7 @@ class Sync(Struct, frozen=True):
     `reply` asks the receiver to answer with all its own records. `welcome` marks those that did not fit into `Joined`.
     """
 
-    records: list[MemberRecord] = field(name="claims")
+    states: list[MemberState] = field(name="claims")
     reply: bool
     welcome: bool = False
 
@@ -296,7 +296,7 @@ class LeaveNotice(Struct, frozen=True):
     """The sender's own record on leaving, to be acknowledged."""
 
     sequence: int
-    record: MemberRecord = field(name="claim")
+    member: MemberState = field(name="claim")
 
 
 @message("gossip.notice_ack", urgent=True)
@@ -341,7 +341,7 @@ class Join(Struct, frozen=True):
 
     nonce: int
     cluster_id: str
-    record: MemberRecord = field(name="claim")
+    member: MemberState = field(name="claim")
     app: str = ""
     has_met: bool = False
     founders: dict[str, int] | None = None
@@ -363,7 +363,7 @@ class Joined(Struct, frozen=True):
 
     nonce: int
     cluster_id: str
-    records: list[MemberRecord] = field(name="claims")
+    states: list[MemberState] = field(name="claims")
     event_clock: int = 0
     query_clock: int = 0
     founders: dict[str, int] = {}
@@ -397,7 +397,7 @@ class BootstrapStatus(Struct, frozen=True):
     """
 
     expect: int
-    record: MemberRecord = field(name="claim")
+    member: MemberState = field(name="claim")
     ready: str
     asked: str
     is_answer: bool
@@ -742,7 +742,7 @@ class StoreEffect(Effect, frozen=True):
 class StoreMember(StoreEffect, frozen=True):
     """Store what is known of this member for the next start: an address to try first. It may be written late."""
 
-    record: MemberRecord
+    member: MemberState
 
 
 class DropMember(StoreEffect, frozen=True):

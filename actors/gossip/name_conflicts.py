@@ -16,7 +16,7 @@ from actors.gossip.messages import EndProcess, NameAnswer, NameAsk, SameId
 
 if TYPE_CHECKING:
     from actors.gossip.context import GossipState, Source
-    from actors.gossip.member import MemberRecord
+    from actors.gossip.member import MemberState
 
 ASKED_MAX = 64
 """How many members are asked who owns a name."""
@@ -74,7 +74,7 @@ class NameConflicts:
 
     # --- letting others in ---
 
-    def confirms_life(self, now: float, member: MemberRecord) -> bool:
+    def confirms_life(self, now: float, member: MemberState) -> bool:
         """Whether a member has lately shown that it is alive. If not, ask it, to know when the joiner tries again."""
         check = self._checks.get(member.id)
         lives = check is not None and now - check.answered < self._config.join_retry_max_s
@@ -89,17 +89,17 @@ class NameConflicts:
 
     # --- two servers with one name ---
 
-    def on_change(self, now: float, record: MemberRecord) -> None:
+    def on_change(self, now: float, member: MemberState) -> None:
         """Begin a conflict if a changed member has this server's name, and warn of other namesakes."""
-        if self._is_rival(record):
+        if self._is_rival(member):
             if self._conflict is None:
-                self._conflict = NameConflict(record.id, now + self._config.join_timeout_s)
+                self._conflict = NameConflict(member.id, now + self._config.join_timeout_s)
             return
-        other = self._members.namesake(record)
-        if other is not None and record.is_live:
+        other = self._members.namesake(member)
+        if other is not None and member.is_live:
             self._shared.note_once(
                 WARNING,
-                f"two live servers are named {record.name}: {_place(other)} and {_place(record)}; one of them will "
+                f"two live servers are named {member.name}: {_label(other)} and {_label(member)}; one of them will "
                 "have to stop",
             )
 
@@ -137,13 +137,13 @@ class NameConflicts:
 
     # --- the count ---
 
-    def _is_rival(self, record: MemberRecord | None) -> bool:
+    def _is_rival(self, member: MemberState | None) -> bool:
         own = self._members.own
-        if record is None or record.status is not MemberStatus.ALIVE or own.intent is not Intent.JOIN:
+        if member is None or member.status is not MemberStatus.ALIVE or own.intent is not Intent.JOIN:
             return False
-        return record.name == own.name and record.id != own.id and record.address != own.address
+        return member.name == own.name and member.id != own.id and member.address != own.address
 
-    def _rival(self, conflict: NameConflict) -> MemberRecord | None:
+    def _rival(self, conflict: NameConflict) -> MemberState | None:
         """The other server with this name.  None if there is none any more, which ends the conflict."""
         rival = self._members.get(conflict.rival)
         if self._is_rival(rival):
@@ -157,9 +157,10 @@ class NameConflicts:
             return
         own = self._members.own
         self._shared.note_once(
-            WARNING, f"{_place(rival)} is also named {own.name}; asking the other members which server owns the name"
+            WARNING,
+            f"{_label(rival)} is also named {own.name}; asking the other members which server owns the name",
         )
-        judges = [record.id for record in self._members.others() if record.is_live and record.id != rival.id]
+        judges = [member.id for member in self._members.others() if member.is_live and member.id != rival.id]
         conflict.sequence = self._shared.sequence()
         # The lowest ids are chosen, so that both rivals ask the same members.
         conflict.answers = dict.fromkeys(nsmallest(ASKED_MAX, judges))
@@ -195,7 +196,7 @@ class NameConflicts:
         name = self._members.own.name
         if not loses:
             self._shared.note_once(
-                WARNING, f"this server keeps the name {name}, and {_place(rival)} should stop: {count}"
+                WARNING, f"this server keeps the name {name}, and {_label(rival)} should stop: {count}"
             )
             # The conflict stays open, so the votes are counted again later if the rival is still alive then.
             self._conflict = NameConflict(rival.id, now + self._config.join_retry_max_s)
@@ -203,14 +204,14 @@ class NameConflicts:
         self._conflict = None
         self._shared.out.append(
             EndProcess(
-                f"this server is stopping, because the name {name} belongs to {_place(rival)}: {count}. Restart it "
+                f"this server is stopping, because the name {name} belongs to {_label(rival)}: {count}. Restart it "
                 "with a different --name; it will keep its id and its data"
             )
         )
 
 
-def _place(record: MemberRecord) -> str:
-    return f"{record.id} at {record.address}"
+def _label(member: MemberState) -> str:
+    return f"{member.id} at {member.address}"
 
 
 class IdConflicts:

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from actors.gossip.coordinates import Coordinate
     from actors.gossip.events import UserMessages
     from actors.gossip.join import Joiner
-    from actors.gossip.member import GossipMember, MemberRecord
+    from actors.gossip.member import GossipMember, MemberState
     from actors.gossip.members import MemberTable
     from actors.gossip.second_cluster import OtherClusters
     from actors.gossip.state import LocalMember
@@ -56,12 +56,12 @@ class Report:
         """The members of that name or id, live ones first."""
         return self._views(now, self._members.named(name))
 
-    def _views(self, now: float, records: Iterable[MemberRecord]) -> list[GossipMember]:
-        return [self._members.view(record, self._shared.time(now)) for record in records]
+    def _views(self, now: float, members: Iterable[MemberState]) -> list[GossipMember]:
+        return [self._members.view(member, self._shared.time(now)) for member in members]
 
     def why(self, now: float, name: str) -> dict[str, list[TimelineEntry]]:
         """For each member of this name or id, the latest steps that led to its status, for `members --why`."""
-        return {record.id: self._timeline(now, record.id) for record in self._members.named(name)}
+        return {member.id: self._timeline(now, member.id) for member in self._members.named(name)}
 
     def rtt(self, start: str, to: str) -> dict[str, Any]:
         """The estimated round trip between two members, by name or id; `to`: "" for this server."""
@@ -76,23 +76,27 @@ class Report:
                 "ok": False,
                 "reason": f"both ends of the round trip are {ends[0].name}: name two different members",
             }
-        places = [self._place(end.id) for end in ends]
-        if places[0] is None or places[1] is None:
-            missing = ends[places.index(None)].name
+        coordinates = [self._coordinate(end.id) for end in ends]
+        if coordinates[0] is None or coordinates[1] is None:
+            missing = ends[coordinates.index(None)].name
             own = self._members.own.name
             why = (
                 f"{own} has not measured the round trip to {missing} yet, because that needs an answer to one of its "
                 "own probes"
             )
             return {"ok": False, "reason": f"{why}. Try again in a few seconds"}
-        ms = _ms(places[0].distance_s(places[1]))
+        ms = _ms(coordinates[0].distance_s(coordinates[1]))
         return {"ok": True, "from": ends[0].name, "to": ends[1].name, "rtt_ms": ms}
 
     def rtts(self) -> dict[str, float]:
         """The estimated RTT in ms to each member with a known coordinate, by id."""
         own = self._shared.coordinates.own
-        places = ((record.id, self._shared.coordinates.of(record.id)) for record in self._members.others())
-        return {member_id: _ms(own.distance_s(place)) for member_id, place in places if place is not None}
+        coordinates = ((member.id, self._shared.coordinates.of(member.id)) for member in self._members.others())
+        return {
+            member_id: _ms(own.distance_s(coordinate))
+            for member_id, coordinate in coordinates
+            if coordinate is not None
+        }
 
     def status(self, now: float) -> dict[str, Any]:
         """Gossip's part of `status`.
@@ -110,7 +114,7 @@ class Report:
             "turned_away": self._shared.turned_away.report(now),
             "other_clusters": self._other_clusters.report(now),
             "health_score": self._shared.awareness.score,
-            "incarnation": self._local.record.incarnation,
+            "incarnation": self._local.state.incarnation,
             "lamport": self._local.clock,
             "event_clock": self._user_messages.events.clock,
             "query_clock": self._user_messages.queries.clock,
@@ -127,12 +131,12 @@ class Report:
     def join_state(self) -> str:
         """joining (no cluster yet), alone (nobody else is alive here), joined, leaving or left."""
         if self._local.is_leaving:
-            return self._local.record.status.value
+            return self._local.state.status.value
         if not self._shared.cluster_id:
             return "joining"
-        return "joined" if any(record.status is MemberStatus.ALIVE for record in self._members.others()) else "alone"
+        return "joined" if any(member.status is MemberStatus.ALIVE for member in self._members.others()) else "alone"
 
-    def _place(self, member_id: str) -> Coordinate | None:
+    def _coordinate(self, member_id: str) -> Coordinate | None:
         coordinates = self._shared.coordinates
         return coordinates.own if member_id == self._members.own_id else coordinates.of(member_id)
 

@@ -29,7 +29,7 @@ from actors.gossip.member import (
     add_accusers,
     first_seen,
     merge,
-    record_error,
+    state_error,
 )
 from actors.gossip.messages import DropMember, Gossip, ReserveIncarnations, StoreClock, StoreMember
 from transport.frozen_texts import ADDRESS_TAKEN
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 
     from actors.gossip.config import GossipConfig
     from actors.gossip.context import GossipState
-    from actors.gossip.member import MemberRecord
+    from actors.gossip.member import MemberState
     from actors.gossip.name_conflicts import IdConflicts
 
 MEMBERS_MAX = 20_000
@@ -78,42 +78,42 @@ class MemberStates:
 
     # --- records ---
 
-    def learn(self, now: float, record: MemberRecord, teller: str, *, tell: bool = True) -> None:
+    def learn(self, now: float, state: MemberState, teller: str, *, tell: bool = True) -> None:
         """Merge a record from the member `teller`.  tell: whether to rebroadcast it if it is new."""
-        known = self._members.get(record.id)
-        if record == known:
+        known = self._members.get(state.id)
+        if state == known:
             # Most of what a state exchange brings.
             return
-        error = record_error(record)
+        error = state_error(state)
         if error:
             self._shared.counts["unsound claims"] += 1
             self._shared.note_once(WARNING, f"dropped a member record from {self._members.name_of(teller)}: {error}")
             return
-        self._local.advance_clock(record.lamport)
-        if record.id == self._members.own_id:
-            self._local.answer(now, record, teller)
+        self._local.advance_clock(state.lamport)
+        if state.id == self._members.own_id:
+            self._local.answer(now, state, teller)
             return
         if known is None:
-            self._meet(now, record, teller, tell=tell)
-        elif not self._address_changes.hold_back(now, known, record):
-            self._take(now, known, record, teller, tell=tell)
+            self._meet(now, state, teller, tell=tell)
+        elif not self._address_changes.hold_back(now, known, state):
+            self._take(now, known, state, teller, tell=tell)
 
-    def _take(self, now: float, known: MemberRecord, record: MemberRecord, teller: str, *, tell: bool = True) -> None:
+    def _take(self, now: float, known: MemberState, state: MemberState, teller: str, *, tell: bool = True) -> None:
         """Merge a record about a known member, and act on the result if anything has changed."""
-        merged = merge(known, self._weigh(known, record))
+        merged = merge(known, self._weigh(known, state))
         if merged != known:
             self._settle(now, known, merged, teller, tell=tell)
 
-    def learn_from_exchange(self, now: float, record: MemberRecord, teller: str, *, tell: bool = True) -> None:
+    def learn_from_exchange(self, now: float, state: MemberState, teller: str, *, tell: bool = True) -> None:
         """Merge a record from a state exchange. A report that a live member is dead only makes that member suspect.
 
         The teller may have been on the other side of a partition, from where all members of this side seemed dead.
         """
-        known = self._members.get(record.id)
-        lives = known is not None and known.is_live and record.id != self._members.own_id
-        if lives and record.liveness is Liveness.DEAD:
-            record = replace(record, liveness=Liveness.SUSPECT, accusers=(Accusation(teller, EXCHANGED),))
-        self.learn(now, record, teller, tell=tell)
+        known = self._members.get(state.id)
+        lives = known is not None and known.is_live and state.id != self._members.own_id
+        if lives and state.liveness is Liveness.DEAD:
+            state = replace(state, liveness=Liveness.SUSPECT, accusers=(Accusation(teller, EXCHANGED),))
+        self.learn(now, state, teller, tell=tell)
 
     def accuse(self, now: float, member_id: str, evidence: str) -> None:
         """Suspect a member because of what this server has seen itself."""
@@ -125,7 +125,7 @@ class MemberStates:
             accused = replace(known, liveness=Liveness.SUSPECT, accusers=accusers)
             self._settle(now, known, accused, self._members.own_id)
 
-    def remember(self, now: float, records: Iterable[MemberRecord]) -> None:
+    def remember(self, now: float, states: Iterable[MemberState]) -> None:
         """Add the members that this server knew before its restart.
 
         A member that was alive then begins as suspect. So it is neither shown as alive before it has been heard, nor as
@@ -133,24 +133,24 @@ class MemberStates:
         """
         self._reap_at = now + _REAP_PERIOD_S
         me = Accusation(self._members.own_id, REMEMBERED)
-        sound = [record for record in records if not record_error(record) and record.id != self._members.own_id]
-        for record in sound:
-            liveness = max(record.liveness, Liveness.SUSPECT)
+        sound = [state for state in states if not state_error(state) and state.id != self._members.own_id]
+        for state in sound:
+            liveness = max(state.liveness, Liveness.SUSPECT)
             # The incarnation is lowered by one, so that the member's unchanged record replaces this suspicion.
-            known = replace(record, incarnation=max(0, record.incarnation - 1), liveness=liveness, accusers=(me,))
+            known = replace(state, incarnation=max(0, state.incarnation - 1), liveness=liveness, accusers=(me,))
             self._members.put(known, now)
-            self._shared.add_step(now, record.id, known.status.value, REMEMBERED)
-        for record in sound:
-            known_now = self._members.get(record.id)
+            self._shared.add_step(now, state.id, known.status.value, REMEMBERED)
+        for state in sound:
+            known_now = self._members.get(state.id)
             if known_now is not None:
                 self._watch_suspicion(now, known_now)
 
     def announce_for(self, now: float, member_id: str, intent: Intent) -> None:
         """Say for another member that it leaves, or has left. It objects if it lives and means to stay."""
-        record = self._members.get(member_id)
-        if record is not None and member_id != self._members.own_id:
-            gone = replace(record, intent=intent, lamport=self._local.next_time())
-            self._settle(now, record, gone, self._members.own_id)
+        state = self._members.get(member_id)
+        if state is not None and member_id != self._members.own_id:
+            gone = replace(state, intent=intent, lamport=self._local.next_time())
+            self._settle(now, state, gone, self._members.own_id)
 
     # --- time ---
 
@@ -158,10 +158,10 @@ class MemberStates:
         return min(self._reap_at, self._deadlines.earliest(), self._address_changes.next_deadline())
 
     def tick(self, now: float) -> None:
-        for record in self._address_changes.take_due(now):
-            known = self._members.get(record.id)
+        for state in self._address_changes.take_due(now):
+            known = self._members.get(state.id)
             if known is not None:
-                self._take(now, known, record, record.id)
+                self._take(now, known, state, state.id)
         due = self._deadlines.due(now)
         for member_id in due:
             self._declare_dead(now, member_id)
@@ -172,59 +172,59 @@ class MemberStates:
 
     # --- what follows from a record ---
 
-    def _weigh(self, known: MemberRecord, record: MemberRecord) -> MemberRecord:
+    def _weigh(self, known: MemberState, state: MemberState) -> MemberState:
         """Downgrade a report of death to a suspicion if it has too few accusers."""
-        told_dead = record.liveness is Liveness.DEAD and record.incarnation >= known.incarnation
-        if not told_dead or known.liveness is Liveness.DEAD or len(record.accusers) >= ACCUSERS_NEEDED:
-            return record
-        return replace(record, liveness=Liveness.SUSPECT)
+        told_dead = state.liveness is Liveness.DEAD and state.incarnation >= known.incarnation
+        if not told_dead or known.liveness is Liveness.DEAD or len(state.accusers) >= ACCUSERS_NEEDED:
+            return state
+        return replace(state, liveness=Liveness.SUSPECT)
 
-    def _meet(self, now: float, record: MemberRecord, teller: str, *, tell: bool) -> None:
+    def _meet(self, now: float, state: MemberState, teller: str, *, tell: bool) -> None:
         """Add a member that this server does not know."""
-        if not record.is_live and record.age_s >= self._reap_limit_s(record):
+        if not state.is_live and state.age_s >= self._reap_limit_s(state):
             return  # It is due to be forgotten, and this server may have forgotten it already.
         if len(self._members) >= MEMBERS_MAX:
             self._shared.note_once(
                 WARNING, f"more than {MEMBERS_MAX} members are known, so new members are not admitted"
             )
             return
-        if record.intent is not Intent.PRUNED:
-            self._shared.add_step(now, record.id, "met", first_seen(record.status, record.address), by=teller)
-        self._put(now, None, replace(record, age_s=0), since=now - record.age_s, tell=tell)
+        if state.intent is not Intent.PRUNED:
+            self._shared.add_step(now, state.id, "met", first_seen(state.status, state.address), by=teller)
+        self._put(now, None, replace(state, age_s=0), since=now - state.age_s, tell=tell)
 
-    def _settle(self, now: float, known: MemberRecord, merged: MemberRecord, teller: str, *, tell: bool = True) -> None:
+    def _settle(self, now: float, known: MemberState, merged: MemberState, teller: str, *, tell: bool = True) -> None:
         """Replace a record by a newer one, with all that follows."""
-        self._record_why(now, known, merged, teller)
+        self._note_why(now, known, merged, teller)
         if merged.incarnation > known.incarnation:
             self._end_suspicion(merged.id)
         self._put(now, known, merged, since=now, tell=tell)
 
-    def _put(self, now: float, known: MemberRecord | None, record: MemberRecord, *, since: float, tell: bool) -> None:
+    def _put(self, now: float, known: MemberState | None, state: MemberState, *, since: float, tell: bool) -> None:
         """Store a record, time its suspicion, spread it and report it. `since` is when its status began."""
-        previous = self._members.holder_of_address(record.address)
-        self._members.put(record, since)
-        self._watch_suspicion(now, record)
+        previous = self._members.holder_of_address(state.address)
+        self._members.put(state, since)
+        self._watch_suspicion(now, state)
         if tell:
-            self._shared.broadcasts.add(record.id)
-        self._report(now, known, record)
+            self._shared.broadcasts.add(state.id)
+        self._report(now, known, state)
         # If the member has just appeared at another member's address, that other member's process must be gone.
-        moved = known is None or known.address != record.address or not known.is_live
-        if moved and record.liveness is Liveness.ALIVE and previous is not None and previous.id != record.id:
-            self._displace(now, previous, record)
+        moved = known is None or known.address != state.address or not known.is_live
+        if moved and state.liveness is Liveness.ALIVE and previous is not None and previous.id != state.id:
+            self._displace(now, previous, state)
 
-    def _watch_suspicion(self, now: float, record: MemberRecord) -> None:
+    def _watch_suspicion(self, now: float, state: MemberState) -> None:
         """Start, update or end the timer of a member's suspicion, so that it fits the member's record."""
-        if record.liveness is not Liveness.SUSPECT or record.intent >= Intent.LEFT:
-            self._end_suspicion(record.id)
+        if state.liveness is not Liveness.SUSPECT or state.intent >= Intent.LEFT:
+            self._end_suspicion(state.id)
             return
-        suspicion = self._suspicions.get(record.id)
+        suspicion = self._suspicions.get(state.id)
         if suspicion is None:
-            suspicion = self._suspicions[record.id] = Suspicion(self._shared.config, self._members.live_count, now)
-        self._update_suspicion(now, record, suspicion)
+            suspicion = self._suspicions[state.id] = Suspicion(self._shared.config, self._members.live_count, now)
+        self._update_suspicion(now, state, suspicion)
 
-    def _update_suspicion(self, now: float, record: MemberRecord, suspicion: Suspicion) -> None:
-        suspicion.update(record.accusers, self._accusers_needed(), now)
-        self._deadlines.set(record.id, suspicion.deadline)
+    def _update_suspicion(self, now: float, state: MemberState, suspicion: Suspicion) -> None:
+        suspicion.update(state.accusers, self._accusers_needed(), now)
+        self._deadlines.set(state.id, suspicion.deadline)
 
     def _end_suspicion(self, member_id: str) -> None:
         self._suspicions.pop(member_id, None)
@@ -238,29 +238,29 @@ class MemberStates:
     def _recheck_suspicions(self, now: float) -> None:
         """Recheck the suspicions after a death: no member may be left to confirm them."""
         for member_id, suspicion in self._suspicions.items():
-            record = self._members.get(member_id)
-            if record is not None:
-                self._update_suspicion(now, record, suspicion)
+            state = self._members.get(member_id)
+            if state is not None:
+                self._update_suspicion(now, state, suspicion)
 
-    def _report(self, now: float, known: MemberRecord | None, record: MemberRecord) -> None:
+    def _report(self, now: float, known: MemberState | None, state: MemberState) -> None:
         """Report a member's change to the other actors, and store it for the next start."""
         if known is not None and known.intent is Intent.PRUNED:
             # Forgotten: should it come back, it is new.
             known = None
-        if record.intent is Intent.PRUNED:
+        if state.intent is Intent.PRUNED:
             if known is not None:
-                self._shared.changed(now, record, known.status.value, forgotten=True)
-            self._shared.out.append(DropMember(record.id))
+                self._shared.changed(now, state, known.status.value, forgotten=True)
+            self._shared.out.append(DropMember(state.id))
             return
         before = _shown(known) if known is not None else None
-        if before != _shown(record):
-            self._shared.changed(now, record, known.status.value if known is not None else "")
-        if record.status is MemberStatus.LEFT:
-            self._shared.out.append(DropMember(record.id))
-        elif before != _shown(record) or (known is not None and known.incarnation != record.incarnation):
-            self._shared.out.append(StoreMember(record))
+        if before != _shown(state):
+            self._shared.changed(now, state, known.status.value if known is not None else "")
+        if state.status is MemberStatus.LEFT:
+            self._shared.out.append(DropMember(state.id))
+        elif before != _shown(state) or (known is not None and known.incarnation != state.incarnation):
+            self._shared.out.append(StoreMember(state))
 
-    def _displace(self, now: float, previous: MemberRecord, newcomer: MemberRecord) -> None:
+    def _displace(self, now: float, previous: MemberState, newcomer: MemberState) -> None:
         """Accuse the former holder of an address that another server now claims. If that is this server, only warn."""
         if previous.id == self._members.own_id:
             self._shared.note_once(
@@ -281,29 +281,29 @@ class MemberStates:
 
     # --- the long gone ---
 
-    def _reap_limit_s(self, record: MemberRecord) -> float:
+    def _reap_limit_s(self, state: MemberState) -> float:
         config = self._shared.config
-        return config.left_reap_s if record.status is MemberStatus.LEFT else config.failed_reap_s
+        return config.left_reap_s if state.status is MemberStatus.LEFT else config.failed_reap_s
 
     def _reap(self, now: float) -> None:
         self._reap_at = now + _REAP_PERIOD_S
-        for record in self._members.others():
-            if not record.is_live and self._members.age_s(record.id, now) >= self._reap_limit_s(record):
-                self._forget(now, record)
+        for state in self._members.others():
+            if not state.is_live and self._members.age_s(state.id, now) >= self._reap_limit_s(state):
+                self._forget(now, state)
 
-    def _forget(self, now: float, record: MemberRecord) -> None:
-        if record.intent is not Intent.PRUNED:
-            self._shared.changed(now, record, record.status.value, forgotten=True)
-        self._members.remove(record.id)
-        self._end_suspicion(record.id)
-        self._shared.broadcasts.drop(record.id)
-        self._shared.timelines.pop(record.id, None)
-        self._shared.coordinates.forget(record.id)
-        self._shared.out.append(DropMember(record.id))
+    def _forget(self, now: float, state: MemberState) -> None:
+        if state.intent is not Intent.PRUNED:
+            self._shared.changed(now, state, state.status.value, forgotten=True)
+        self._members.remove(state.id)
+        self._end_suspicion(state.id)
+        self._shared.broadcasts.drop(state.id)
+        self._shared.timelines.pop(state.id, None)
+        self._shared.coordinates.forget(state.id)
+        self._shared.out.append(DropMember(state.id))
 
     # --- why ---
 
-    def _record_why(self, now: float, known: MemberRecord, merged: MemberRecord, teller: str) -> None:
+    def _note_why(self, now: float, known: MemberState, merged: MemberState, teller: str) -> None:
         """Add the new accusations and the new status to the member's timeline, which `members --why` shows."""
         by = "" if teller == self._members.own_id else teller
         accusations = () if merged.liveness is Liveness.ALIVE else merged.accusers
@@ -315,7 +315,7 @@ class MemberStates:
             event = merged.status.value
             self._shared.add_step(now, merged.id, event, self._reason(now, known, merged), by=by)
 
-    def _reason(self, now: float, known: MemberRecord, merged: MemberRecord) -> str:
+    def _reason(self, now: float, known: MemberState, merged: MemberState) -> str:
         if merged.liveness is Liveness.ALIVE and merged.incarnation > known.incarnation:
             return f"says so itself, incarnation {merged.incarnation}"
         suspicion = self._suspicions.get(merged.id)
@@ -329,9 +329,9 @@ class MemberStates:
         return f"{merged.intent.name.lower()} announced at Lamport time {merged.lamport}"
 
 
-def _shown(record: MemberRecord) -> tuple[object, ...]:
+def _shown(state: MemberState) -> tuple[object, ...]:
     """The parts of a record whose changes the other actors are told of."""
-    return record.status, record.name, record.address, record.tags
+    return state.status, state.name, state.address, state.tags
 
 
 class Suspicion:
@@ -380,28 +380,28 @@ class AddressChanges:
 
     def __init__(self, shared: GossipState) -> None:
         self._shared = shared
-        self._held: dict[str, MemberRecord] = {}
+        self._held: dict[str, MemberState] = {}
         self._deadlines = Deadlines()
 
-    def hold_back(self, now: float, known: MemberRecord, record: MemberRecord) -> bool:
+    def hold_back(self, now: float, known: MemberState, state: MemberState) -> bool:
         """Let a record wait if it is such a change, and ask the old address. False for any other record."""
-        is_move = record.address != known.address and record.incarnation > known.incarnation
+        is_move = state.address != known.address and state.incarnation > known.incarnation
         if not is_move or known.status is not MemberStatus.ALIVE:
             return False
-        held = self._held.get(record.id)
+        held = self._held.get(state.id)
         if held is None:
             if len(self._held) >= MOVES_MAX:
                 return False
-            self._deadlines.set(record.id, now + self._shared.config.join_timeout_s)
-        if held is None or record.incarnation > held.incarnation:
-            self._held[record.id] = record
-            self._shared.send(known.address, Gossip([record]))
+            self._deadlines.set(state.id, now + self._shared.config.join_timeout_s)
+        if held is None or state.incarnation > held.incarnation:
+            self._held[state.id] = state
+            self._shared.send(known.address, Gossip([state]))
         return True
 
     def next_deadline(self) -> float:
         return self._deadlines.earliest()
 
-    def take_due(self, now: float) -> list[MemberRecord]:
+    def take_due(self, now: float) -> list[MemberState]:
         ids = self._deadlines.due(now)
         for member_id in ids:
             self._deadlines.drop(member_id)
@@ -436,12 +436,12 @@ class LocalMember:
         self._clock_reserved = clock + CLOCK_RESERVE
 
     @property
-    def record(self) -> MemberRecord:
+    def state(self) -> MemberState:
         return self._members.own
 
     @property
     def is_leaving(self) -> bool:
-        return self.record.intent is not Intent.JOIN
+        return self.state.intent is not Intent.JOIN
 
     def advance_clock(self, lamport: int) -> None:
         """Raise the Lamport clock to this time, and reserve more times when less than half a block is left."""
@@ -457,23 +457,23 @@ class LocalMember:
 
     def announce(self, now: float, intent: Intent) -> None:
         """Say that this server joins, leaves, or has left, with a Lamport time later than any it has seen."""
-        self._put(now, replace(self.record, intent=intent, lamport=self.next_time()))
+        self._put(now, replace(self.state, intent=intent, lamport=self.next_time()))
 
     def retag(self, now: float, tags: dict[str, str]) -> None:
         self.tags = tags
-        self._raise(now, self.record.incarnation + 1)
+        self._raise(now, self.state.incarnation + 1)
 
-    def answer(self, now: float, record: MemberRecord, teller: str) -> None:
+    def answer(self, now: float, state: MemberState, teller: str) -> None:
         """Refute a record about this server that contradicts its own."""
-        if record.incarnation >= self.record.incarnation:
-            self._object(now, record, teller)
-        mine = self.record
+        if state.incarnation >= self.state.incarnation:
+            self._object(now, state, teller)
+        mine = self.state
         # There is nothing to correct if the record's intent is older, or if this server is leaving and the record only
         # says that it has gone further.
-        if (record.lamport, record.intent) <= (mine.lamport, mine.intent) or record.intent > mine.intent > Intent.JOIN:
+        if (state.lamport, state.intent) <= (mine.lamport, mine.intent) or state.intent > mine.intent > Intent.JOIN:
             return
-        if record.intent is not Intent.JOIN and mine.intent is Intent.JOIN:
-            self._note_refutation(now, teller, f"{record.intent.name.lower()}, while it stays")
+        if state.intent is not Intent.JOIN and mine.intent is Intent.JOIN:
+            self._note_refutation(now, teller, f"{state.intent.name.lower()}, while it stays")
         # Announcing the present intent again gives it a later time than the record's. That is needed even if the two
         # intents agree, because the record may be from an earlier run of this server whose clock was further on.
         self.announce(now, mine.intent)
@@ -481,31 +481,31 @@ class LocalMember:
     def reserved(self, now: float, upto: int) -> None:
         """The disk has stored the incarnations up to this one."""
         self._reserved = max(self._reserved, upto)
-        if self.record.incarnation < self._wanted <= self._reserved:
+        if self.state.incarnation < self._wanted <= self._reserved:
             self._become(now, self._wanted)
 
-    def _object(self, now: float, record: MemberRecord, teller: str) -> None:
+    def _object(self, now: float, state: MemberState, teller: str) -> None:
         """Take a higher incarnation, unless the record agrees with this server's own."""
-        mine = self.record
-        if record.address != mine.address and record.incarnation > mine.incarnation:
+        mine = self.state
+        if state.address != mine.address and state.incarnation > mine.incarnation:
             # Another process has used this server's id since this run began, so one of the two has to stop.
-            self.id_conflicts.challenge(now, record.address)
-        if record.liveness is not Liveness.ALIVE:
+            self.id_conflicts.challenge(now, state.address)
+        if state.liveness is not Liveness.ALIVE:
             if mine.intent is Intent.LEFT:
                 return
             # Somebody could not reach this server in time: perhaps it is itself the slow one.
             self._shared.awareness.add(1)
             accusers = ", ".join(
-                f"{self._members.name_of(accusation.by)} ({accusation.evidence})" for accusation in record.accusers
+                f"{self._members.name_of(accusation.by)} ({accusation.evidence})" for accusation in state.accusers
             )
-            self._note_refutation(now, teller, f"{record.liveness.name.lower()}; accusers: {accusers}")
-        elif record.incarnation == mine.incarnation and _details(record) == _details(mine):
+            self._note_refutation(now, teller, f"{state.liveness.name.lower()}; accusers: {accusers}")
+        elif state.incarnation == mine.incarnation and _details(state) == _details(mine):
             return
-        self._raise(now, record.incarnation + 1)
+        self._raise(now, state.incarnation + 1)
 
     def _note_refutation(self, now: float, teller: str, what: str) -> None:
         self.refutations += 1
-        self._shared.add_step(now, self.record.id, "refuted", f"was said to be {what}", by=teller)
+        self._shared.add_step(now, self.state.id, "refuted", f"was said to be {what}", by=teller)
 
     def _raise(self, now: float, incarnation: int) -> None:
         """Take at least this incarnation, now or once it is reserved. Reserve more when half a block is left."""
@@ -517,15 +517,15 @@ class LocalMember:
             self._shared.out.append(ReserveIncarnations(self._asked_upto))
 
     def _become(self, now: float, incarnation: int) -> None:
-        self._put(now, replace(self.record, incarnation=incarnation, tags=self.tags))
+        self._put(now, replace(self.state, incarnation=incarnation, tags=self.tags))
 
-    def _put(self, now: float, record: MemberRecord) -> None:
-        before = self.record
-        self._members.put(record, now)
-        self._shared.broadcasts.add(record.id)
-        if (record.status, record.tags) != (before.status, before.tags):
-            self._shared.changed(now, record, before.status.value)
+    def _put(self, now: float, state: MemberState) -> None:
+        before = self.state
+        self._members.put(state, now)
+        self._shared.broadcasts.add(state.id)
+        if (state.status, state.tags) != (before.status, before.tags):
+            self._shared.changed(now, state, before.status.value)
 
 
-def _details(record: MemberRecord) -> tuple[object, ...]:
-    return record.name, record.address, record.tags
+def _details(state: MemberState) -> tuple[object, ...]:
+    return state.name, state.address, state.tags

@@ -17,7 +17,7 @@ from attrs import frozen
 from actors.gossip import context
 from actors.gossip.config import LAN, GossipConfig
 from actors.gossip.dissemination import Broadcasts
-from actors.gossip.member import DIGEST_MODULUS, MemberRecord
+from actors.gossip.member import DIGEST_MODULUS, MemberState
 from actors.gossip.members import MemberTable
 from actors.gossip.messages import Effect, MemberChanged
 from tests.membership.layered import Layered
@@ -52,7 +52,7 @@ class News:
 class CommonView:
     """What every member of a settled crowd believes."""
 
-    def __init__(self, records: Sequence[MemberRecord]) -> None:
+    def __init__(self, records: Sequence[MemberState]) -> None:
         self.records = {record.id: record for record in records}
         self.holders = {record.address: record.id for record in records}
         self.names = {record.name: (record.id,) for record in records}
@@ -60,7 +60,7 @@ class CommonView:
         self.digest = sum(record.digest for record in records) % DIGEST_MODULUS
         self.whole_digest = sum(record.whole_digest for record in records) % DIGEST_MODULUS
 
-    def lend(self, own: MemberRecord, rng: Random) -> MemberTable:
+    def lend(self, own: MemberState, rng: Random) -> MemberTable:
         """A table that holds it."""
         return _LentMemberTable(self, own, rng)
 
@@ -68,7 +68,7 @@ class CommonView:
 class _LentMemberTable(MemberTable):
     """A table of members that lies on the common view."""
 
-    def __init__(self, view: CommonView, own: MemberRecord, rng: Random) -> None:
+    def __init__(self, view: CommonView, own: MemberState, rng: Random) -> None:
         super().__init__(own, rng)
         self._view = view
         # Known from the start, for the times that depend on it.
@@ -77,7 +77,7 @@ class _LentMemberTable(MemberTable):
     def settle(self) -> None:
         """Know everybody."""
         view, own = self._view, self.own
-        self._records = Layered(view.records)
+        self._states = Layered(view.records)
         self._holders = Layered(view.holders)
         self._names = Layered(view.names)
         self._order = [member_id for member_id in view.order if member_id != own.id]
@@ -103,7 +103,7 @@ class Crowd(Net):
         self.members = [Fellow(self, number) for number in range(size)]
         for member in self.members:
             self.enter(member)
-        view = CommonView([member.first_record() for member in self.members])
+        view = CommonView([member.first_state() for member in self.members])
         for member in self.members:
             member.begin(view)
         return self.members
@@ -159,9 +159,9 @@ class Fellow(Host):
         self._heard_until = 0.0
         self._paused_at = 0.0
 
-    def first_record(self) -> MemberRecord:
+    def first_state(self) -> MemberState:
         """What it says of itself when it starts on an empty disk."""
-        return MemberRecord(self.id, self.name, self.address, {}, incarnation=1, lamport=1)
+        return MemberState(self.id, self.name, self.address, {}, incarnation=1, lamport=1)
 
     def begin(self, view: CommonView) -> None:
         """Start as a member that has been there for long."""
@@ -174,7 +174,7 @@ class Fellow(Host):
         # What it says of itself when it starts is known to all.
         common.broadcasts.clear()
 
-    def make_core(self, own: MemberRecord, clock: int, remembered: tuple[MemberRecord, ...]) -> Swim:
+    def make_core(self, own: MemberState, clock: int, remembered: tuple[MemberState, ...]) -> Swim:
         """The core of a run."""
         roster = MemberTable if self._view is None else self._view.lend
         with mock.patch.multiple(context, MemberTable=roster, Broadcasts=self.net.broadcasts):

@@ -173,7 +173,7 @@ def mass_restart(seed: int, size: int, off_s: float) -> Restart:
     crowd, rng = _settled(seed, size)
     crowd.run(WARM_S)
     for member in crowd.members:
-        member.disk.members = {one.id: one.first_record() for one in crowd.members if one is not member}
+        member.disk.members = {one.id: one.first_state() for one in crowd.members if one is not member}
         crowd.vanish(member)
     crowd.run(off_s)
     began = crowd.now

@@ -11,7 +11,7 @@ from attrs import evolve, frozen
 
 from actors.gossip.config import GossipConfig
 from actors.gossip.dissemination import Broadcasts
-from actors.gossip.member import MemberRecord
+from actors.gossip.member import MemberState
 from tests.membership.crowd import Crowd, Fellow
 
 
@@ -60,7 +60,7 @@ def _about(rng: random.Random, mean_s: float) -> float:
 class Unaccompanied(Broadcasts):
     """Without Lifeguard's buddy: a ping carries what is new, and no word on its target."""
 
-    def take(self, now: float, *, first: Iterable[str] = ()) -> list[MemberRecord]:
+    def take(self, now: float, *, first: Iterable[str] = ()) -> list[MemberState]:
         """What goes along with one message."""
         return super().take(now)
 

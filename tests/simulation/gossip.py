@@ -19,7 +19,7 @@ from attrs import evolve
 
 from actors.gossip.config import LOCAL
 from actors.gossip.context import Source
-from actors.gossip.member import Accusation, GossipMember, Liveness, MemberRecord, MemberStatus
+from actors.gossip.member import Accusation, GossipMember, Liveness, MemberState, MemberStatus
 from actors.gossip.messages import Adopt, Effect, FoundCluster, Gossip, MemberChanged
 from tests.unit.actors.gossip.simnet import Host, Net
 from transport.links.listener import JOIN_KINDS
@@ -145,7 +145,7 @@ class SimGossip(Net):
         if not server.is_up:
             return
         for known in server.core.report.named(self.now, id_):
-            dead = MemberRecord(
+            dead = MemberState(
                 id_,
                 known.name,
                 known.address,

@@ -384,12 +384,12 @@ class Compaction:
         for name in due:
             del self._needless_since[name]
 
-    async def _remove(self, place: Target, names: Sequence[str]) -> None:
+    async def _remove(self, target: Target, names: Sequence[str]) -> None:
         """Delete files. If the target refuses, a backlog begins, and later rounds try only the first of these files."""
         try:
-            await place.delete(*names)
+            await target.delete(*names)
         except TargetError:
-            self._trial, self._backlog_from, self._needless_since = (place, names[0]), self._backlog_from or 1, {}
+            self._trial, self._backlog_from, self._needless_since = (target, names[0]), self._backlog_from or 1, {}
             raise
 
     async def _clear_backlog(self, target_time: float) -> None:

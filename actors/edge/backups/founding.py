@@ -276,14 +276,14 @@ def _check(
 ) -> tuple[BackupReader | Overlaid, BackupSummary | None]:
     """Verify that founders may restore this state.  Returns its reader, and a summary if it is a backup of keys."""
 
-    def on_block() -> None:
+    def on_step() -> None:
         if found.file and found.base:
             on_progress(RestoreStage.CHECK, found.file.tell(), found.base.entry.size)
 
     on_progress(RestoreStage.CHECK, 0, 0)
     try:
         checked = found.read()
-        survey = None if checked.head.app else BackupSummary(checked, on_block, lacks_writes=not is_whole)
+        survey = None if checked.head.app else BackupSummary(checked, on_step, lacks_writes=not is_whole)
         if survey is None and isinstance(checked, BackupReader):
             checked.check()
     except BackupError as error:

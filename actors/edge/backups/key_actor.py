@@ -211,7 +211,7 @@ class BackupKeyActor(Actor):
                 self._why_not = why_not_yet(own.fingerprint, servers, is_new=is_new)
                 if self._why_not:
                     return
-            elif await self._has_record() and keys.lost.isdisjoint(keys.known):
+            elif await self._has_manifest() and keys.lost.isdisjoint(keys.known):
                 # The key is in use. It needs a record again only if its record was deleted, or a lost key is back.
                 return
             stored = await self._target.read(LEASE_NAME)
@@ -223,7 +223,7 @@ class BackupKeyActor(Actor):
                 _log.warning("no server has the backup key %s any more, so backups go on from a new base", lacking)
             _log.info("backups to %s are encrypted with the backup key %s", self._target, own.fingerprint)
 
-    async def _has_record(self) -> bool:
+    async def _has_manifest(self) -> bool:
         """Whether the last record that this server knows of is still at the target."""
         name = self._keys.records[-1].name
         if name not in self._keys.names[""]:

@@ -5,7 +5,7 @@ core in ownership.py. To *claim* the lease, it reads the lease, asks the core wh
 on the condition that the lease is still unchanged. If another server was quicker, it begins again. A renewal is a claim
 too. To *probe* is to test whether the target really enforces such conditions, which some services ignore.
 
-Some targets accept only one write of a file in a second, so each put first waits for its *turn*.
+Some targets accept only one write of a file in a second, so each put first waits for a free slot.
 
 The file `watched` in the data directory holds a `LeaseObservation`, which says above all for how long this server has
 seen the lease unchanged. So the wait for the lease's expiry goes on after a restart.
@@ -92,7 +92,7 @@ class LeaseClient:
         self._answer_s = ANSWER_S
         """How long `retry` waits for an answer. It adapts to the target's speed."""
         self._claims = 0
-        """How many claims are under way or waiting. A probe gives its turn up to them."""
+        """How many claims are under way or waiting. A probe gives its slot up to them."""
 
     async def read(self) -> LeaseReading:
         """Read the lease for the count of its expiry, which a failure of the target restarts.
@@ -114,7 +114,7 @@ class LeaseClient:
 
     async def put(self, lease: OwnershipLease, replaces: str | None) -> str:
         """Put an ownership lease without claiming it; returns its version.  Raises LostRaceError and TargetError."""
-        await self._await_turn()
+        await self._await_slot()
         return await self.retry(partial(self._target.put, NAME, lease.encode(), replaces=replaces))
 
     async def claim(
@@ -127,13 +127,13 @@ class LeaseClient:
         async with self._claiming():
             if keeps_release and self._written and self._target.write_delay_s(NAME):
                 # This server has written the lease within the last second, so the renewal is skipped. It would take the
-                # next turn, which a sealed cluster needs for its release.
+                # next slot, which a sealed cluster needs for its release.
                 lease = decode(self._written.data, str(self._target))
                 if lease.term == me.term:
                     return lease, []
             try:
                 for _ in range(RACES_MAX):
-                    await self._await_turn()
+                    await self._await_slot()
                     with suppress(LostRaceError):
                         return await self.retry(partial(self._try_claim, me, change, keeps_release=keeps_release))
             except TargetError:
@@ -150,7 +150,7 @@ class LeaseClient:
 
         async def is_taken(data: bytes, version: str | None) -> bool:
             """Whether the target accepts this put. Raises TargetError if it fails, or to give way to a claim."""
-            if await self._await_turn() and self._claims:
+            if await self._await_slot() and self._claims:
                 raise TargetError("a claim needs this turn")  # The probe is repeated after the next renewal.
             try:
                 async with self._target.within(self._answer_s):
@@ -192,7 +192,7 @@ class LeaseClient:
         finally:
             self._claims -= 1
 
-    async def _await_turn(self) -> bool:
+    async def _await_slot(self) -> bool:
         """Wait until the target takes another write of the lease. Returns whether there was a wait.
 
         This comes before `retry`, so that the wait does not count as a slow answer. The actor `final` is told of it,

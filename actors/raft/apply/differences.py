@@ -163,13 +163,13 @@ def unequal_results(answers: Mapping[str, Digests], index: int) -> Iterator[tupl
     longest = max(runs.values(), key=len)
     # Each run of checksums is compared with the longest. All runs end at `index` but may begin at different entries, so
     # a place counts entries from the end, like a negative index of a list.
-    places = set()
+    positions = set()
     for run in set(runs.values()):
         if not longest.endswith(run):
             # This is a negative offset in bytes, and the division turns it into a negative number of entries.
             first_unequal = next(at for at in range(-len(run), 0) if run[at] != longest[at])
-            places.add(first_unequal // CHECKSUM_BYTES)
-    for place in sorted(places):
-        at = place * CHECKSUM_BYTES
+            positions.add(first_unequal // CHECKSUM_BYTES)
+    for position in sorted(positions):
+        at = position * CHECKSUM_BYTES
         checksums = {server: run[at:][:CHECKSUM_BYTES] for server, run in runs.items() if len(run) >= -at}
-        yield index + 1 + place, checksums  # Place -1 is the entry at `index`.
+        yield index + 1 + position, checksums  # Place -1 is the entry at `index`.

@@ -27,7 +27,7 @@ PAUSE_MAX_S: Final = 60.0
 WARNS_S: Final = 600.0
 """How long `health` mentions a replay."""
 
-Place = tuple[int, int]
+CommandPosition = tuple[int, int]
 """The index of an entry, and the position of a command in it."""
 
 
@@ -41,20 +41,20 @@ class StateLostError(Exception):
         super().__init__(f"entry {index} failed with {describe_error(cause)}")
         self.index = index
         self.bug = None if position is None or depends_on_machine(cause) else ((index, position), type(cause))
-        """The command's `Place` and the type of its exception, or None if rule 2 cannot apply."""
+        """The command's `CommandPosition` and the type of its exception, or None if rule 2 cannot apply."""
 
 
 class Replays:
     """The failures of one server's state machine."""
 
     def __init__(self) -> None:
-        self.failing: set[Place] = set()
+        self.failing: set[CommandPosition] = set()
         """The commands that the applier answers as failed, without running them (rule 2)."""
         self.index = 0
         """The entry that has failed last."""
         self.retry_at = -inf
         """When that entry may be applied again."""
-        self._bugs: set[tuple[Place, type[BaseException]]] = set()
+        self._bugs: set[tuple[CommandPosition, type[BaseException]]] = set()
         """The commands that have failed once, each with the type of its exception (rule 2)."""
         self._furthest = 0
         """The highest index at which an entry has failed. The server is unhealthy until it has applied that index."""

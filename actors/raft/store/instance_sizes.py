@@ -71,7 +71,7 @@ class InstanceSizes:
         self._context, self._keyspace, self._quota = context, keyspace, quota
         self._answers: dict[InstanceQuestion, _Answer] = {}
         """The latest questions. The one that was asked longest ago comes first, and is dropped first."""
-        self._turn = asyncio.Lock()
+        self._survey_lock = asyncio.Lock()
         """Lets only one survey take steps at a time, so that several cannot add up to a long stall of the server."""
 
     async def answer(self, request: InstanceSizesRequest, sender: Sender) -> None:
@@ -101,7 +101,7 @@ class InstanceSizes:
         survey = InstanceSurvey(span, tuple(map(key_bytes, question.prefixes)), for_quota=bool(self._quota.limit))
         revision, begun_at = keys.revision, monotonic()
         try:
-            worked_s = await run_survey(survey.steps(keys), lambda: self._keyspace() is keys, self._turn)
+            worked_s = await run_survey(survey.steps(keys), lambda: self._keyspace() is keys, self._survey_lock)
         finally:
             answer.surveying = None
         # `run_survey` gives up if the store is replaced meanwhile, or has a damaged page.

@@ -192,20 +192,20 @@ class TableSizes:
 
 
 async def run_survey(
-    steps: Iterator[None], is_current: Callable[[], bool], turn: AbstractAsyncContextManager[None]
+    steps: Iterator[None], is_current: Callable[[], bool], lock: AbstractAsyncContextManager[None]
 ) -> float | None:
     """Take a survey's steps a few at a time. Return how long they have computed, or None if the survey is given up.
 
     is_current: whether the surveyed store is still in use. A snapshot or a restore may replace it, and the old store
         must then be freed.
-    turn: is held during each batch of steps and the pause after it. Surveys that share a lock here cannot add their
+    lock: is held during each batch of steps and the pause after it. Surveys that share a lock here cannot add their
         steps up to one long stall.
     """
     worked_s = 0.0
     # The Raft actor sees the count of damaged pages, and puts the store in quarantine.
     with suppress(DamagedPageError):
         while True:
-            async with turn:
+            async with lock:
                 if not is_current():
                     break
                 before_s, pause_at = thread_time(), monotonic() + _STEP_S

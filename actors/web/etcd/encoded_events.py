@@ -68,7 +68,7 @@ class EventBatch:
         return cls(changes, revision, prev_kv=prev_kv)
 
     @property
-    def lacks_records(self) -> bool:
+    def lacks_previous(self) -> bool:
         """Whether the store's answer had no room for a record that `prev_kv` asks for.  feed.py then asks again."""
         return self._prev_kv and any(change.before == LEFT_OUT for change in self._changes)
 
@@ -81,7 +81,7 @@ class EventBatch:
 
     def fragments(self) -> Iterator[EventBatch]:
         """The same events in parts of about FRAGMENT_BYTES."""
-        changes, start, size = _with_first_records(self._changes), 0, 0
+        changes, start, size = _with_first_values(self._changes), 0, 0
         for end, change in enumerate(changes):
             size += _size(change)
             if size > FRAGMENT_BYTES and start < end:
@@ -141,11 +141,11 @@ def _size(change: KeyChange) -> int:
 def _filtered(changes: list[KeyChange], filters: Collection[FilterType]) -> list[KeyChange]:
     wants_puts = FilterType.NOPUT not in filters
     wants_deletes = FilterType.NODELETE not in filters
-    changes = _with_first_records(changes)
+    changes = _with_first_values(changes)
     return [change for change in changes if (wants_deletes if change.after is None else wants_puts)]
 
 
-def _with_first_records(changes: list[KeyChange]) -> list[KeyChange]:
+def _with_first_values(changes: list[KeyChange]) -> list[KeyChange]:
     """Give all changes of a key within one revision the record from before that revision.
 
     That is the `prev_kv` of each of them in etcd.  It would be lost if a filter or a fragment parted a later change

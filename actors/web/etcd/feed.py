@@ -49,7 +49,7 @@ if TYPE_CHECKING:
 
 HELD_BYTES_MAX: Final = 16 << 20
 """The most news that the feed keeps (rule 3)."""
-RECORDS_BYTES_MAX: Final = 64 << 20
+PREVIOUS_BYTES_MAX: Final = 64 << 20
 """The most bytes of previous records that a watcher gets for one revision (rule 6).  They leave in one message."""
 
 _POLL_S: Final = 2.0
@@ -185,17 +185,17 @@ class WatchFeed:
             # Skip to just before its next change.  If it falls behind later, it then needs less of the history.
             watcher.after = max(revision, news[bisect_right(news, revision, key=_last)].first - 1)
 
-    async def read(self, watcher: EtcdWatcher, records_bytes: int = 0) -> EventBatch:
+    async def read(self, watcher: EtcdWatcher, previous_bytes: int = 0) -> EventBatch:
         """The next events for a watcher that is not idle.  Raises EtcdError if the history has dropped its changes.
 
-        records_bytes: if one answer of the store lacks records for `prev_kv`, ask for more of them up to this size.
+        previous_bytes: if one answer of the store lacks records for `prev_kv`, ask for more of them up to this size.
         """
         if not watcher.is_behind:
             return watcher.next_news()
         group = watcher.group
         found = await self._changes(RawWatch(group.span, watcher.after, until=group.floor))
         news = EventBatch.of(found.changes, max(found.revision, watcher.after), *group.options)
-        if not news.lacks_records:
+        if not news.lacks_previous:
             return news
         # Rule 6.  A revision with missing records is always the last of its answer.  The revisions before it are
         # complete, so they are sent first, and it is read by itself in the next step.
@@ -204,9 +204,9 @@ class WatchFeed:
         del found, news
         if earlier:
             return EventBatch.of(earlier, revision - 1, *group.options)
-        return EventBatch.of(await self._with_records(group.span, revision, records_bytes), revision, *group.options)
+        return EventBatch.of(await self._with_previous(group.span, revision, previous_bytes), revision, *group.options)
 
-    async def _with_records(self, span: Span, revision: int, bytes_max: int) -> list[KeyChange]:
+    async def _with_previous(self, span: Span, revision: int, bytes_max: int) -> list[KeyChange]:
         """The changes of a span at one revision, with their previous records up to about `bytes_max`.
 
         This asks the store directly.  The gateway may share an answer among several watches, and so spend its room on
@@ -291,7 +291,7 @@ class WatchFeed:
                 news = made[same] = made.get(same) or EventBatch.of(changes, found.revision, *options)
                 # A batch that a filter has emptied counts too, because making it has taken time.
                 added += news.size or CHANGE_BYTES * len(changes)
-                if is_cut and news.lacks_records:
+                if is_cut and news.lacks_previous:
                     self._leave_behind(group, changes[0].revision, changes[-1].revision)
                 elif news.size:
                     self._offer(group, news)

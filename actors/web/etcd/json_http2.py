@@ -77,7 +77,7 @@ class Http2Exchange:
 
     async def ask_for_body(self) -> None:
         if self.request.headers.get("Expect", "").lower() == "100-continue":
-            self._call.inform(_block(100))
+            self._call.inform(_header_block(100))
 
     async def read(self, size: int) -> bytes:
         """Up to `size` bytes of the body, as soon as there are any.  The result is empty at the body's end."""
@@ -87,7 +87,7 @@ class Http2Exchange:
     async def respond(self, caller: Caller, body: bytes | AsyncIterable[bytes]) -> None:
         call = self._call
         self.has_begun = True
-        call.begin(_block(200, *HEADERS.items()))
+        call.begin(_header_block(200, *HEADERS.items()))
         if isinstance(body, bytes):
             await caller.send(call, call.send_more(body))
         else:
@@ -97,7 +97,7 @@ class Http2Exchange:
     async def write(self, caller: Caller, line: bytes) -> None:
         if not self.has_begun:
             self.has_begun = True
-            self._call.begin(_block(200, *STREAM_HEADERS.items()))
+            self._call.begin(_header_block(200, *STREAM_HEADERS.items()))
         self._is_writing = True
         await caller.send(self._call, self._call.send_more(line))
         self._is_writing = False
@@ -130,13 +130,13 @@ class Http2Exchange:
         elif self.has_begun or not caller.answer.take(len(reply.body)):
             call.reset()
         else:
-            call.begin(_block(reply.status, *reply.headers.items()))
+            call.begin(_header_block(reply.status, *reply.headers.items()))
             if self.request.method != "HEAD":
                 await caller.send(call, call.send_more(reply.body))
             call.end_with()
 
 
 @lru_cache(maxsize=64)
-def _block(status: int, *headers: tuple[str, str]) -> bytes:
+def _header_block(status: int, *headers: tuple[str, str]) -> bytes:
     """The encoded headers of a response."""
     return header_block({":status": str(status)} | {name.lower(): value for name, value in headers})

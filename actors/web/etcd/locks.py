@@ -156,11 +156,11 @@ class LockService:
         try:
             # The key may exist with another lease, as after a restore.  The call then waits for that key to change,
             # and tries to join again.
-            while (place := await asyncio.shield(joining)).key.lease != lease:
-                await self._changes(caller.client, place.key.key, b"", place.revision)
+            while (contender := await asyncio.shield(joining)).key.lease != lease:
+                await self._changes(caller.client, contender.key.key, b"", contender.revision)
                 caller.check("write", _first(name))
                 joining = self._begin_join(name, lease, value, caller)
-            header = await self._wait(place.key, caller)
+            header = await self._wait(contender.key, caller)
             # The client would give up before the answer arrived, and would hold the lock without knowing it.
             if asyncio.get_running_loop().time() >= caller.last_grant_at:
                 raise EtcdError(*errors.PAST_DEADLINE)
@@ -170,7 +170,7 @@ class LockService:
             raise
         # grpc_api.py calls this if it cannot send the answer, because the client would never release the lock.
         caller.give_back = partial(self._begin_leave, joining, lease)
-        return header, place.key
+        return header, contender.key
 
     def _begin_join(
         self, name: bytes, lease: int, value: bytes | None, caller: EtcdCaller
@@ -228,9 +228,9 @@ class LockService:
             wait=wait_fixed(_LEAVE_PAUSE_S),
         )
         with suppress(EtcdError, RetryError):
-            place = await joining
-            if place.key.lease == lease:
-                await retrying(self._store.call, _departure(place))
+            contender = await joining
+            if contender.key.lease == lease:
+                await retrying(self._store.call, _departure(contender))
 
     async def _changes(self, client: str, key: bytes, range_end: bytes, after: int) -> kv.Events:
         """Wait for the changes of a range after the revision `after`.  With an empty `range_end`, it is one key.
@@ -276,15 +276,15 @@ def _may_pass(error: BaseException) -> bool:
     return isinstance(error, EtcdError) and error.code in (errors.UNAVAILABLE, errors.RESOURCE_EXHAUSTED)
 
 
-def _departure(place: _ContenderKey) -> kv.TxnRequest:
+def _departure(contender: _ContenderKey) -> kv.TxnRequest:
     """Delete a contender's key, unless another call may have won with it."""
-    own, queue = place.key, _first(place.key.name)
+    own, queue = contender.key, _first(contender.key.name)
     # The key is first if every key in the queue was created at its revision or later.
     is_first = _created(queue.key, own.rev - 1)
     is_first.result, is_first.range_end = kv.CompareResult.GREATER, queue.range_end
     withdraw = kv.RequestOp(request_txn=_withdrawal(own))
     is_unmarked = kv.Compare(target=kv.CompareTarget.MOD, key=own.key, mod_revision=own.rev)
-    if_first = [kv.RequestOp(request_txn=kv.TxnRequest([is_unmarked], [withdraw]))] if place.is_only_ours else []
+    if_first = [kv.RequestOp(request_txn=kv.TxnRequest([is_unmarked], [withdraw]))] if contender.is_only_ours else []
     # Nobody can have won with a key that is not first, so such a key is always deleted.
     return kv.TxnRequest([is_first], if_first, [withdraw])
 

@@ -43,7 +43,7 @@ class Pipeline:
         async def read() -> None:
             number = 0
             async for request in requests:
-                while begun and not self._take_place(client, len(begun)):
+                while begun and not self._take_slot(client, len(begun)):
                     has_ended.clear()
                     await has_ended.wait()
                 begun.append(asyncio.create_task(handle(request)))
@@ -76,6 +76,6 @@ class Pipeline:
                 if not task.cancel() and not task.cancelled():
                     task.exception()  # or asyncio logs an error that no client waits for
 
-    def _take_place(self, client: str, own: int) -> bool:
+    def _take_slot(self, client: str, own: int) -> bool:
         """Take a slot for a stream that has `own` requests in progress.  Returns False if it has to wait."""
         return own <= self._ahead_max // _STREAMS and self._slots.take(client, self._ahead_max)

@@ -33,7 +33,7 @@ from actors.edge.gateway.admission.memory import MemoryReservation
 from actors.web.etcd import errors
 from actors.web.etcd.encoded_events import FRAGMENT_BYTES, EventBatch, Fanout, room_for
 from actors.web.etcd.errors import EtcdError
-from actors.web.etcd.feed import RECORDS_BYTES_MAX, EtcdWatcher, WatchFeed, WatchOptions
+from actors.web.etcd.feed import PREVIOUS_BYTES_MAX, EtcdWatcher, WatchFeed, WatchOptions
 from actors.web.etcd.messages import WatchCreateRequest, WatchRequest, WatchResponse
 from actors.web.etcd.pipeline import Pipeline
 from storage.kv.messages.etcd_protocol import RangeWatch, ResponseHeader, Revisions
@@ -58,7 +58,7 @@ _UNSENT_MAX: Final = 64
 """A stream takes no requests while this many responses wait for its client."""
 _PROGRESS_REQUESTS_MAX: Final = 1_024
 """If more requests for progress than this cannot be answered yet, a stream forgets the oldest ones."""
-_RECORDS_BYTES: Final = RECORDS_BYTES_MAX // 4, RECORDS_BYTES_MAX // 2, RECORDS_BYTES_MAX
+_PREVIOUS_BYTES: Final = PREVIOUS_BYTES_MAX // 4, PREVIOUS_BYTES_MAX // 2, PREVIOUS_BYTES_MAX
 """The sizes that a step tries in turn for the previous values (`prev_kv`) of a very large revision.  It begins small,
 because room for the largest is rarely free."""
 _FANOUT_BYTES: Final = 48 << 10
@@ -365,7 +365,7 @@ class _WatchStream:
         read = partial(self._feed.read, watcher)
         news: EventBatch | None = await read()
         assert news is not None
-        if news.size <= FREE_BYTES and not news.lacks_records:
+        if news.size <= FREE_BYTES and not news.lacks_previous:
             return await self._deliver(watcher, news)
         size = self._room_for(news.size)
         # This step has to wait for another, so it drops its news (rule 3).  So does each `news = None` below.
@@ -381,8 +381,8 @@ class _WatchStream:
                         news = await room.read(read, lambda again: self._room_for(again.size))
                     # If previous values are missing, read the revision again with more room.  After the last attempt,
                     # it is sent with those that have fitted.
-                    for most in _RECORDS_BYTES:
-                        if news.lacks_records:
+                    for most in _PREVIOUS_BYTES:
+                        if news.lacks_previous:
                             news = None
                             await room.wait(self._room_for(most))
                             news = await read(most)

@@ -307,8 +307,8 @@ def _reading(option: str, path: Path, kind: str) -> Iterator[bytes]:
             raise ValueError("it is not a regular file")
         with path.open("rb") as file:
             data = content_of(file)
-        block = re.search(rf"-----BEGIN [A-Z ]*{kind}-----(.+?)-----END".encode(), data, re.DOTALL)
-        if block is None:
+        pem_block = re.search(rf"-----BEGIN [A-Z ]*{kind}-----(.+?)-----END".encode(), data, re.DOTALL)
+        if pem_block is None:
             tool = "pkey" if kind == _KEY else "x509"
             # A file in DER begins with the tag of a sequence, 0x30.
             advice = f"; `openssl {tool} -inform der` converts DER" if data.startswith(b"\x30") else ""

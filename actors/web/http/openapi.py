@@ -332,8 +332,8 @@ NO_METHOD: Final = (405, "The path does not support this method. The `Allow` hea
 has no place for it.  The manual's table of statuses takes it from here."""
 
 
-def _parameter(name: str, schema: Json, text: str, place: str = "query") -> Json:
-    return {"name": name, "in": place, "required": place == "path", "schema": schema, "description": text}
+def _parameter(name: str, schema: Json, text: str, location: str = "query") -> Json:
+    return {"name": name, "in": location, "required": location == "path", "schema": schema, "description": text}
 
 
 _TIMEOUT: Final = _parameter(

@@ -72,7 +72,7 @@ class ReplicatedApi:
     async def names(self, request: web.Request) -> web.Response:
         """Answer with a page of the classes, or of the instances of one."""
         prefix, within = _scope(request, depths=(1, 2))
-        start = await self._place_of(request, prefix, within) if "find" in request.query else _start(request)
+        start = await self._position_of(request, prefix, within) if "find" in request.query else _start(request)
         page = await self._browse(Browse("names", prefix, within, start, flag(request, "reverse")), request)
         items = [
             {"name": unquote(group.prefix[len(prefix) : -1]), "prefix": group.prefix, "keys": group.count}
@@ -80,7 +80,7 @@ class ReplicatedApi:
         ]
         return json_response({"items": items, **_around(page)})
 
-    async def _place_of(self, request: web.Request, prefix: str, within: list[str]) -> str:
+    async def _position_of(self, request: web.Request, prefix: str, within: list[str]) -> str:
         """Where the page for `find` starts: at exactly that name if it exists, or else at the names that begin with it.
 
         The exact name needs a query of its own, because `acme-2/` sorts before `acme/`.  A page that starts at `acme`

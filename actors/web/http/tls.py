@@ -27,7 +27,7 @@ from typing import Any, Final, cast
 from actors.web.http.certificates import Admitted, Certificates, reason_of
 from actors.web.http.checks import request_log
 
-_RECORD_BYTES: Final = 16 << 10
+_TLS_RECORD_BYTES: Final = 16 << 10
 """The most plain bytes in one record of TLS."""
 _REPLY_BYTES_MAX: Final = 2 << 10
 """How many bytes of OpenSSL's own replies may wait for a client that does not read.  That is enough for 75 KeyUpdates,
@@ -50,7 +50,7 @@ class TlsConnection(asyncio.BufferedProtocol, asyncio.Transport):
     ) -> None:
         self.set_protocol(protocol)
         self._handshakes = handshakes
-        self._buffer = memoryview(bytearray(_RECORD_BYTES))
+        self._buffer = memoryview(bytearray(_TLS_RECORD_BYTES))
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._certificates = certificates
         self._context = certificates.http2_context if prefers_http2 else certificates.context
@@ -109,12 +109,12 @@ class TlsConnection(asyncio.BufferedProtocol, asyncio.Transport):
 
     def write(self, data: bytes | bytearray | memoryview[Any]) -> None:
         if self._is_established and not self._socket.is_closing():
-            plain, records = memoryview(data), []
+            plain, tls_records = memoryview(data), []
             # Each record is taken out before the next is made, because `_outgoing` never shrinks once it has grown.
-            for start in range(0, len(plain), _RECORD_BYTES):
-                self._tls.write(plain[start : start + _RECORD_BYTES])
-                records.append(self._outgoing.read())
-            self._socket.write(b"".join(records))
+            for start in range(0, len(plain), _TLS_RECORD_BYTES):
+                self._tls.write(plain[start : start + _TLS_RECORD_BYTES])
+                tls_records.append(self._outgoing.read())
+            self._socket.write(b"".join(tls_records))
 
     def close(self) -> None:
         if self._is_established and not self._socket.is_closing():
@@ -211,18 +211,18 @@ class TlsConnection(asyncio.BufferedProtocol, asyncio.Transport):
     def _decrypt(self) -> None:
         """Hand on all whole records, so that none waits here while the socket is silent."""
         # The connection ends unless OpenSSL asks for more bytes.  An empty read means that the client has closed it.
-        records, has_ended = [], True
+        tls_records, has_ended = [], True
         try:
-            while record := self._tls.read(_RECORD_BYTES):
-                records.append(record)
+            while tls_record := self._tls.read(_TLS_RECORD_BYTES):
+                tls_records.append(tls_record)
         except ssl.SSLWantReadError:
             # This is the usual end of the loop.  Rarely, OpenSSL has also made a reply of its own, and then `_reply`
             # decides whether the connection goes on.
             has_ended = bool(self._outgoing.pending) and not self._reply()
         except ssl.SSLError:
-            records.clear()  # The connection is broken, so the requests in these records could get no answer.
-        if records:
-            self._protocol.data_received(b"".join(records))
+            tls_records.clear()  # The connection is broken, so the requests in these records could get no answer.
+        if tls_records:
+            self._protocol.data_received(b"".join(tls_records))
         if has_ended:
             self.close()
 

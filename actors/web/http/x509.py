@@ -59,12 +59,12 @@ class _Element(NamedTuple):
 
 def certificates_in(pem: bytes) -> list[Certificate]:
     """The certificates of a PEM file, in order.  Raises ValueError."""
-    return [*map(certificate_of, _blocks(pem, b"CERTIFICATE"))]
+    return [*map(certificate_of, _pem_blocks(pem, b"CERTIFICATE"))]
 
 
 def crls_in(pem: bytes) -> list[Crl]:
     """The CRLs of a PEM file.  Raises ValueError."""
-    return [*map(_crl_of, _blocks(pem, b"CRL"))]
+    return [*map(_crl_of, _pem_blocks(pem, b"CRL"))]
 
 
 def certificate_of(der: bytes) -> Certificate:
@@ -83,7 +83,7 @@ def _crl_of(der: bytes) -> Crl:
     return Crl(_name(issuer), _time(begins), expires, serials)
 
 
-def _blocks(pem: bytes, kind: bytes) -> Iterator[bytes]:
+def _pem_blocks(pem: bytes, kind: bytes) -> Iterator[bytes]:
     """The DER of each block of this kind in a PEM file.  A byte order mark may come before a block."""
     begin = rb"^(?:\xef\xbb\xbf)?-----BEGIN [A-Z0-9 ]*%b-----" % kind
     return map(b64decode, re.findall(begin + rb"(.+?)-----END", pem, re.DOTALL | re.MULTILINE))

@@ -160,7 +160,7 @@ def read_grants(path: Path) -> list[TokenGrant]:
         grants = msgspec.convert(_with_plain_roles(tables), _File).token
     except msgspec.ValidationError as error:
         reason = escaped(str(error))
-        advice = next((advice for place, advice in _ADVICE.items() if reason.endswith(place)), "")
+        advice = next((advice for ending, advice in _ADVICE.items() if reason.endswith(ending)), "")
         raise TokenFileError(f"{path} is not a valid token file: {reason}{advice}") from None
     if len(grants) > TOKENS_MAX:
         raise TokenFileError(f"{path} has {len(grants)} tokens, but at most {TOKENS_MAX} are allowed")

@@ -164,7 +164,7 @@ def why_no_quorum(name: str, raft: RaftStatus, view: MembersView, *, auto_recove
     known = {peer.id for peer in raft.peers}
     # A server that has lost its disk comes back with its old name or address, but with a new id.  It would be confusing
     # to call the old one just "failed" while the new one is alive.
-    newcomers = {place for member in alive if member.id not in known for place in (member.name, member.address)}
+    newcomers = {label for member in alive if member.id not in known for label in (member.name, member.address)}
     for peer in raft.peers:
         if statuses.get(peer.id) != MemberStatus.ALIVE and newcomers & {peer.name, peer.address}:
             statuses[peer.id] = "replaced by a new server, which has no vote"

@@ -216,14 +216,14 @@ class Spans:
 def _group_by_span(changes: list[KeyChange], spans: Iterable[Span]) -> Iterator[tuple[Span, list[KeyChange]]]:
     """Group the changes, in order, by the spans that contain them.
 
-    The keys are sorted once, so that each span takes two bisections.  `places` leads from a sorted key to its change.
+    The keys are sorted once, so that each span takes two bisections. `positions` leads from a sorted key to its change.
     """
     keys = [change.key for change in changes]
-    places = sorted(range(len(keys)), key=keys.__getitem__)
+    positions = sorted(range(len(keys)), key=keys.__getitem__)
     keys.sort()
     for span in spans:
         low, high = bisect_left(keys, span[0]), bisect_left(keys, span[1])
         if high - low == len(keys):
             yield span, changes
         elif low < high:
-            yield span, [changes[place] for place in sorted(places[low:high])]
+            yield span, [changes[position] for position in sorted(positions[low:high])]

@@ -432,14 +432,14 @@ class Operations:
         answers = []
 
         # Several of these run at once, and take their members from the one generator `others`.
-        async def ask_in_turn() -> None:
+        async def ask_one_by_one() -> None:
             for member in others:
                 gateway = self._context.ref(self._context.name, member.address)
                 if (answer := await _or_none(gateway.ask(question, timeout_s=wait_s))) is not None:
                     answers.append((member.id, answer))
 
         with suppress(TimeoutError):
-            await asyncio.wait_for(asyncio.gather(*(ask_in_turn() for _ in range(ASKED_AT_ONCE))), 2 * wait_s)
+            await asyncio.wait_for(asyncio.gather(*(ask_one_by_one() for _ in range(ASKED_AT_ONCE))), 2 * wait_s)
         return answers
 
     async def _gather(self, op: str, add: Callable[[bytes], None], timeout_s: float) -> list[tuple[str, str]]:
@@ -634,8 +634,8 @@ class Operations:
         lacks_from: the target has all changes from before this time.  It is 0 if no such time is known.
         is_slow: the target has failed after a long wait or has not answered yet, so more patience may help.
         """
-        place, backups = self._server.config.backup_to, await self._backups()
-        if not place or backups is None:
+        location, backups = self._server.config.backup_to, await self._backups()
+        if not location or backups is None:
             return None
         tail = await _or_none(self._context.ref("shipper").ask(ShipTail(catches_up=True), timeout_s=timeout_s / 2))
         tail = tail or ShippingStatus(backups.ships, f"{backups.target} has not answered yet", is_slow=True)
@@ -645,7 +645,7 @@ class Operations:
         return {
             "why_not": tail.why_not and (error or tail.why_not),
             "is_coming": tail.needs_base and not error,
-            "target": place if is_url(place) else backups.target,
+            "target": location if is_url(location) else backups.target,
             "at": self._server.identity.time_of_day(),
             "before_break": tail.before_gap,
             "lacks_from": tail.lacks_from,

@@ -72,7 +72,7 @@ log = logger("quorate.grpc")
 
 
 @lru_cache(maxsize=64)
-def _status_block(code: int, message: str, has_begun: bool) -> bytes:
+def _status_headers(code: int, message: str, has_begun: bool) -> bytes:
     """The last header block of a call.  If the response has not begun, it also has the headers of the first."""
     status = {"grpc-status": str(code), "grpc-message": quote(message, _PRINTABLE, errors="replace")}
     if code == UNIMPLEMENTED:  # the code that refuses an encoding
@@ -228,7 +228,7 @@ class GrpcCall:
         elif self._has_begun and not code:
             self.end_with(_OK)
         else:
-            self.end_with(_status_block(code, message[:_MESSAGE_CHARACTERS_MAX], self._has_begun))
+            self.end_with(_status_headers(code, message[:_MESSAGE_CHARACTERS_MAX], self._has_begun))
 
     def end_with(self, block: bytes = b"") -> None:
         """End the response, perhaps with a last header block."""

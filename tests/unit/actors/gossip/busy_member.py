@@ -14,7 +14,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from actors.gossip.member import Liveness, MemberRecord
+from actors.gossip.member import Liveness, MemberState
 from actors.gossip.messages import Gossip, GossipStatusRequest, LeaveRequest
 from tests.unit.actors.gossip.actor_harness import House, Server
 from tests.unit.actors.gossip.core_harness import record
@@ -42,13 +42,13 @@ async def main(folder: Path, seed: int) -> None:
             sys.stdout.flush()
 
 
-def accusation(server: Server, incarnation: int) -> MemberRecord:
+def accusation(server: Server, incarnation: int) -> MemberState:
     """Somebody calls this very incarnation dead: it will object."""
     own = record(NAME, incarnation, liveness=Liveness.DEAD, accusers=("a", "b"), address=server.address)
     return replace(own, id=server.identity.id)
 
 
-def stranger(rng: random.Random, lamport: int) -> MemberRecord:
+def stranger(rng: random.Random, lamport: int) -> MemberState:
     """News of one of a few members, from a little ahead."""
     name = f"m{rng.randrange(8)}"
     dead = rng.random() < 0.3
@@ -61,7 +61,7 @@ def stranger(rng: random.Random, lamport: int) -> MemberRecord:
     )
 
 
-def tell(server: Server, records: list[MemberRecord]) -> None:
+def tell(server: Server, records: list[MemberState]) -> None:
     """Gossip arrives."""
     message = Gossip(records)
     header = Header(PROTOCOL_VERSION, "gossip", "gossip.gossip", "gossip", 1, 0, None)

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from actors.gossip.config import LAN, GossipConfig
 from actors.gossip.context import InitialState, Source, Wanted
 from actors.gossip.core import Swim
-from actors.gossip.member import Accusation, Intent, Liveness, MemberRecord
+from actors.gossip.member import Accusation, Intent, Liveness, MemberState
 from actors.gossip.messages import Ack, Effect, Gossip, Join, MemberChanged, Note, Ping, Send
 from actors.gossip.state import RESERVE
 
@@ -22,7 +22,7 @@ LEFT = Intent.LEFT
 INTEGERS = st.one_of(st.integers(-2, 60), st.integers(-(2**63), 2**64 - 1))
 TEXTS = st.one_of(st.sampled_from(["id-me", "id-a", "id-b", "a", "me:1", "a:1", "c0", "c1", ""]), st.text(max_size=300))
 RECORDS = st.builds(
-    MemberRecord,
+    MemberState,
     id=TEXTS,
     name=TEXTS,
     address=TEXTS,
@@ -49,9 +49,9 @@ def record(
     address: str = "",
     tags: dict[str, str] | None = None,
     age_s: int = 0,
-) -> MemberRecord:
+) -> MemberState:
     """A record about the member of that name; its id is derived from the name."""
-    return MemberRecord(
+    return MemberState(
         id=f"id-{name}",
         name=name,
         address=address or f"{name}:1",
@@ -104,7 +104,7 @@ class Lone:
         ((_, join),) = sent(self.do(self.core.join(self.now, [f"{name}:1"])), Join)
         return join.nonce
 
-    def hear(self, *records: MemberRecord, teller: str = "peer") -> list[Effect]:
+    def hear(self, *records: MemberState, teller: str = "peer") -> list[Effect]:
         """Gossip arrives."""
         return self.get(Gossip(list(records)), teller)
 
@@ -150,9 +150,9 @@ def sent[M](effects: list[Effect], kind: type[M]) -> list[tuple[str, M]]:
     ]
 
 
-def told(effects: list[Effect], name: str) -> list[MemberRecord]:
+def told(effects: list[Effect], name: str) -> list[MemberState]:
     """The records about a member in the gossip sent."""
-    return [said for _, gossip in sent(effects, Gossip) for said in gossip.records if said.name == name]
+    return [said for _, gossip in sent(effects, Gossip) for said in gossip.states if said.name == name]
 
 
 def changes(effects: list[Effect]) -> list[tuple[str, str, str]]:

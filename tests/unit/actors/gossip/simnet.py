@@ -17,7 +17,7 @@ from attrs import evolve
 from actors.gossip.config import LOCAL, GossipConfig
 from actors.gossip.context import InitialState, Source, Wanted
 from actors.gossip.core import Swim
-from actors.gossip.member import MemberRecord
+from actors.gossip.member import MemberState
 from actors.gossip.messages import (
     Adopt,
     DropMember,
@@ -55,7 +55,7 @@ class Disk:
         self.event_clock = 0
         self.query_clock = 0
         self.cluster_id = ""
-        self.members: dict[str, MemberRecord] = {}
+        self.members: dict[str, MemberState] = {}
 
 
 class Host:
@@ -102,7 +102,7 @@ class Host:
         first = self.disk.incarnation + 1
         self.disk.incarnation += RESERVE
         clock, self.disk.clock = self.disk.clock, self.disk.clock + CLOCK_RESERVE
-        own = MemberRecord(
+        own = MemberState(
             id=self.id, name=self.name, address=self.address, tags=self.tags, incarnation=first, lamport=0
         )
         self.core = self.make_core(own, clock, tuple(self.disk.members.values()))
@@ -113,7 +113,7 @@ class Host:
         self.links.clear()
         self.carry_out(self.core.start(self.net.now))
 
-    def make_core(self, own: MemberRecord, clock: int, remembered: tuple[MemberRecord, ...]) -> Swim:
+    def make_core(self, own: MemberState, clock: int, remembered: tuple[MemberState, ...]) -> Swim:
         """The core of a run."""
         beginning = InitialState(
             own,

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from actors.gossip.bootstrap import Bootstrap
 from actors.gossip.context import INFO, WARNING, Source
-from actors.gossip.member import MemberRecord
+from actors.gossip.member import MemberState
 from actors.gossip.messages import BootstrapStatus, FoundCluster, Note
 from storage.levels import LEVEL
 from tests.unit.actors.gossip.simnet import Host, Net
@@ -77,7 +77,7 @@ def test_founders_begin_at_the_level_that_all_know(said: int, level: int, monkey
 
     def status(self: Bootstrap, now: float, asked: str, *, is_answer: bool) -> BootstrapStatus:
         sent = original(self, now, asked, is_answer=is_answer)
-        return replace(sent, level=said) if sent.record.name == "c" else sent
+        return replace(sent, level=said) if sent.member.name == "c" else sent
 
     monkeypatch.setattr(Bootstrap, "_status", status)
     net = Net(1)
@@ -303,8 +303,8 @@ def test_something_is_founded_in_those_runs() -> None:
 WORDS = st.builds(
     BootstrapStatus,
     expect=st.sampled_from((0, 2, 3, -1, 2**62)),
-    record=st.builds(
-        MemberRecord,
+    member=st.builds(
+        MemberState,
         id=st.sampled_from(("id-a", "id-b", "id-c", "", "x" * 100)),
         name=st.sampled_from(("a", "b", "\n", "")),
         address=st.sampled_from(("a:7946", "b:7946", "c:7946")),
@@ -325,7 +325,7 @@ def test_whatever_is_said_nothing_is_founded_without_a_word_for_this_very_set(wo
     net = Net(0)
     host = net.add("a", peers=["b:7946", "c:7946"], expect=3)
     for word in words:
-        host.call(host.core.handle, Source(word.record.id, word.record.address), word)
+        host.call(host.core.handle, Source(word.member.id, word.member.address), word)
     net.run(2)
 
     assert founded(host) == []

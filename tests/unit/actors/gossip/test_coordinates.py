@@ -17,9 +17,9 @@ from hypothesis import strategies as st
 from actors.gossip.coordinates import (
     DIMENSIONS,
     ERROR_MAX,
+    EXTENT_MAX_S,
     HEIGHT_MIN_S,
     ORIGIN,
-    PLACE_MAX_S,
     RTT_MAX_S,
     Coordinate,
     Coordinates,
@@ -30,13 +30,13 @@ from actors.gossip.coordinates import (
 ROUNDS = 60
 NODES_MAX = 12
 
-lengths = st.floats(-PLACE_MAX_S, PLACE_MAX_S)
+lengths = st.floats(-EXTENT_MAX_S, EXTENT_MAX_S)
 places = st.builds(
     Coordinate,
     vector=st.lists(lengths, min_size=DIMENSIONS, max_size=DIMENSIONS).map(tuple),
     error=st.floats(0, ERROR_MAX),
     adjustment=lengths,
-    height=st.floats(0, PLACE_MAX_S),
+    height=st.floats(0, EXTENT_MAX_S),
 )
 
 

@@ -7,14 +7,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from actors.gossip.config import LAN
-from actors.gossip.member import DIGEST_MODULUS, Intent, MemberRecord
+from actors.gossip.member import DIGEST_MODULUS, Intent, MemberState
 from actors.gossip.messages import CompareMembers, Sync
 from tests.unit.actors.gossip.core_harness import DEAD, LEFT, MANY, ME, SUSPECT, Lone, record, sent
 
 KNOWN = [record("me", 10), record("a"), record("b")]
 
 
-def question(*told: MemberRecord) -> CompareMembers:
+def question(*told: MemberState) -> CompareMembers:
     """What a member asks that knows this."""
     return CompareMembers(sum(each.whole_digest for each in told) % DIGEST_MODULUS)
 
@@ -44,7 +44,7 @@ def test_two_that_know_the_same_exchange_nothing() -> None:
     ],
     ids=["a member less", "its tags", "its death", "a suspicion", "a leave", "a dead member more", "one to forget"],
 )
-def test_a_member_that_knows_anything_else_is_told_everything_and_asked_for_it(news: list[MemberRecord]) -> None:
+def test_a_member_that_knows_anything_else_is_told_everything_and_asked_for_it(news: list[MemberState]) -> None:
     """Also of the dead, of which the digests that travel with the answers to probes say nothing."""
     lone = Lone("a", "b")
 
@@ -52,13 +52,13 @@ def test_a_member_that_knows_anything_else_is_told_everything_and_asked_for_it(n
 
     ((address, sync),) = sent(effects, Sync)
     assert (address, sync.reply) == ("a:1", True)
-    assert {told.id for told in sync.records} == {ME, "id-a", "id-b"}
+    assert {told.id for told in sync.states} == {ME, "id-a", "id-b"}
 
 
 @pytest.mark.slow
 @settings(max_examples=30)
 @given(st.lists(MANY, max_size=6))
-def test_the_digest_says_what_is_known_whatever_was_heard(told: list[list[MemberRecord]]) -> None:
+def test_the_digest_says_what_is_known_whatever_was_heard(told: list[list[MemberState]]) -> None:
     """It is kept up with each change, and must not drift from what it sums up."""
     lone = Lone("a", "b")
     for records in told:

@@ -239,7 +239,7 @@ def test_records_go_first() -> None:
     me.do(me.core.send_event(me.now, "deploy", b"x" * 400, coalesce=False)[1])
     gossip = [message for _, message in sent(me.wait(20), Gossip)]
 
-    assert gossip[0].records
+    assert gossip[0].states
     assert not gossip[0].events
     assert sum(len(message.events) for message in gossip) == LAN.retransmit_limit(9)
 

@@ -123,8 +123,8 @@ def test_probe_node_buddy() -> None:
 
     pings = [ping for address, ping in sent(lone.wait(2 * LAN.probe_interval_s), Ping) if address == "a:1"]
 
-    assert pings[0].records[0].name == "a"
-    assert pings[0].records[0].liveness is SUSPECT
+    assert pings[0].states[0].name == "a"
+    assert pings[0].states[0].liveness is SUSPECT
 
 
 def test_ack_carries_the_objection() -> None:
@@ -135,7 +135,7 @@ def test_ack_carries_the_objection() -> None:
     effects = lone.get(Ping(7, ME, [accused]), "a")
 
     ((_, ack),) = sent(effects, Ack)
-    assert [said.incarnation for said in ack.records if said.name == "me"] == [accused.incarnation + 1]
+    assert [said.incarnation for said in ack.states if said.name == "me"] == [accused.incarnation + 1]
 
 
 def test_handle_ping_wrong_node() -> None:

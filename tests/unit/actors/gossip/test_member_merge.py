@@ -14,16 +14,16 @@ from actors.gossip.member import (
     Accusation,
     Intent,
     Liveness,
-    MemberRecord,
+    MemberState,
     MemberStatus,
     add_accusers,
     merge,
-    record_error,
+    state_error,
 )
 from tests.unit.actors.gossip.core_harness import DEAD, LEAVING, LEFT, SUSPECT, record
 
 
-def records() -> st.SearchStrategy[MemberRecord]:
+def records() -> st.SearchStrategy[MemberState]:
     """Records about one server; what it says of itself depends on its incarnation alone, as it should."""
     return st.builds(
         lambda incarnation, liveness, lamport, intent, accusers: record(
@@ -43,14 +43,14 @@ def records() -> st.SearchStrategy[MemberRecord]:
     )
 
 
-def belief(said: MemberRecord) -> tuple[object, ...]:
+def belief(said: MemberState) -> tuple[object, ...]:
     """What a record amounts to; who accused the dead does not matter."""
     accusers = frozenset(accusation.by for accusation in said.accusers if said.liveness is SUSPECT)
     return said.incarnation, said.address, said.liveness, said.lamport, said.intent, accusers
 
 
 @given(st.lists(records(), min_size=1, max_size=4))
-def test_records_merge_alike_in_any_order(said: list[MemberRecord]) -> None:
+def test_records_merge_alike_in_any_order(said: list[MemberState]) -> None:
     """The merge is commutative and associative, so all members come to believe the same."""
     beliefs = {belief(reduce(merge, order)) for order in permutations(said)}
 
@@ -58,7 +58,7 @@ def test_records_merge_alike_in_any_order(said: list[MemberRecord]) -> None:
 
 
 @given(records(), records())
-def test_a_record_heard_twice_changes_nothing(first: MemberRecord, second: MemberRecord) -> None:
+def test_a_record_heard_twice_changes_nothing(first: MemberState, second: MemberState) -> None:
     """The merge is idempotent: so news comes to an end."""
     merged = merge(first, second)
 
@@ -67,7 +67,7 @@ def test_a_record_heard_twice_changes_nothing(first: MemberRecord, second: Membe
 
 
 @given(records(), records())
-def test_a_merge_lowers_neither_incarnation_nor_lamport_time(first: MemberRecord, second: MemberRecord) -> None:
+def test_a_merge_lowers_neither_incarnation_nor_lamport_time(first: MemberState, second: MemberState) -> None:
     """Neither incarnation nor Lamport time is ever lowered."""
     merged = merge(first, second)
 
@@ -76,10 +76,10 @@ def test_a_merge_lowers_neither_incarnation_nor_lamport_time(first: MemberRecord
 
 
 @given(records())
-def test_a_record_survives_the_wire(said: MemberRecord) -> None:
+def test_a_record_survives_the_wire(said: MemberState) -> None:
     """It is the same after encoding and decoding."""
-    assert Decoder(MemberRecord).decode(Encoder().encode(said)) == said
-    assert record_error(said) == ""
+    assert Decoder(MemberState).decode(Encoder().encode(said)) == said
+    assert state_error(said) == ""
 
 
 def test_liveness_and_intent_determine_the_status() -> None:
@@ -132,7 +132,7 @@ def test_a_record_beyond_a_limit_gets_its_error() -> None:
         record("a", address="h\x1b[2J:1"),
     ]
 
-    assert {record_error(said) for said in broken} == {
+    assert {state_error(said) for said in broken} == {
         "the id or the name has an invalid length",
         "the address has an invalid length",
         "the tags have more than 512 characters",

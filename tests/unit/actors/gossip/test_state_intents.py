@@ -7,7 +7,7 @@ from attrs import evolve
 
 from actors.gossip.config import LAN, GossipConfig
 from actors.gossip.leave import ForceLeaveError
-from actors.gossip.member import Intent, MemberRecord
+from actors.gossip.member import Intent, MemberState
 from actors.gossip.messages import (
     DropMember,
     Gossip,
@@ -110,7 +110,7 @@ def test_force_leave_left() -> None:
         ),
     ],
 )
-def test_force_leave_alive(records: tuple[MemberRecord, ...], why: str) -> None:
+def test_force_leave_alive(records: tuple[MemberState, ...], why: str) -> None:
     """One that lives would be shown as leaving until it objects (serf#359), and lose its vote meanwhile: refused.
 
     S34.
@@ -296,7 +296,7 @@ def test_join_leave_join() -> None:
     effects = lone.hear(record("a", 4, lamport=9, tags={"role": "db"}))
 
     assert changes(effects) == [("a", "left", "alive")]
-    assert [effect.record.tags for effect in effects if isinstance(effect, StoreMember)] == [{"role": "db"}]
+    assert [effect.member.tags for effect in effects if isinstance(effect, StoreMember)] == [{"role": "db"}]
 
 
 def test_a_rejoin_that_knows_nothing_of_its_leave() -> None:
@@ -317,7 +317,7 @@ def test_a_leave_is_told_to_all_and_ends_when_all_have_heard() -> None:
     effects = lone.do(lone.core.leave(lone.now, "leaving"))
     notices = sent(effects, LeaveNotice)
     assert sorted(address for address, _ in notices) == ["a:1", "b:1"]
-    assert {notice.record.status for _, notice in notices} == {"leaving"}
+    assert {notice.member.status for _, notice in notices} == {"leaving"}
 
     sequence = notices[0][1].sequence
     assert [effect for effect in lone.get(LeaveNoticeAck(sequence), "a") if isinstance(effect, LeaveDone)] == []

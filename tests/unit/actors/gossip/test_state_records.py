@@ -184,7 +184,7 @@ def test_a_pinger_that_is_not_alive_here_is_told_with_the_ack() -> None:
     effects = lone.get(Ping(1, ME, []), sender="a")
 
     ((_, ack),) = sent(effects, Ack)
-    assert [(said.name, said.liveness) for said in ack.records] == [("a", DEAD)]
+    assert [(said.name, said.liveness) for said in ack.states] == [("a", DEAD)]
 
 
 def test_a_server_without_a_cluster_says_nothing_and_believes_nothing() -> None:

@@ -124,7 +124,7 @@ async def test_prev_kv_is_lost_only_beyond_the_limit_of_a_watchs_own_range(
     """One revision removes more than an answer of the store holds.  It still comes as one response."""
     monkeypatch.setattr("storage.kv.store.TXN_ANSWER_BYTES_MAX", 3_500)
     monkeypatch.setattr("storage.kv.store.LIST_BYTES_MAX", 1_000)
-    monkeypatch.setattr("actors.web.etcd.watch._RECORDS_BYTES", (bytes_max // 2, bytes_max))
+    monkeypatch.setattr("actors.web.etcd.watch._PREVIOUS_BYTES", (bytes_max // 2, bytes_max))
     for number in range(10):
         server.put(b"a/%d" % number, bytes(1_000))
     first, stream = server.put(b"z", b"small") + 1, await server.stream()

@@ -36,7 +36,7 @@ SERVERS_DEFAULT = 3
 SERVERS_MAX = 64
 STOP_TIMEOUT_S = 10.0
 
-_RECORD = "cluster.json"
+_MANIFEST = "cluster.json"
 
 
 class LocalClusterError(QuorateError):
@@ -106,7 +106,7 @@ class LocalServer(msgspec.Struct):
         return self.process.state if self.process else "stopped"
 
 
-class _ClusterRecord(msgspec.Struct):
+class _ClusterManifest(msgspec.Struct):
     settings: Settings
     servers: list[LocalServer]
 
@@ -123,7 +123,7 @@ class LocalCluster:
 
     def read(self) -> LocalCluster:
         """Read the record.  Raises LocalClusterError if the folder has none."""
-        if not (self.folder / _RECORD).is_file():
+        if not (self.folder / _MANIFEST).is_file():
             raise LocalClusterError(
                 f"there is no local cluster in {self.folder}. Start a cluster with '{PROGRAM} cluster up', or name the "
                 "folder of an existing cluster with --data-dir"
@@ -149,7 +149,7 @@ class LocalCluster:
                     f"another command is changing the cluster in {self.folder}. Try again when that command has "
                     "finished"
                 ) from None
-            if (self.folder / _RECORD).is_file():
+            if (self.folder / _MANIFEST).is_file():
                 self._load()
             yield self
 
@@ -271,21 +271,21 @@ class LocalCluster:
         return [*arguments, *self.settings.arguments()]
 
     def _load(self) -> None:
-        path = self.folder / _RECORD
+        path = self.folder / _MANIFEST
         with self._folder_errors():
             recorded = path.read_bytes()
         try:
-            record = msgspec.json.decode(recorded, type=_ClusterRecord)
+            manifest = msgspec.json.decode(recorded, type=_ClusterManifest)
         except UNDECODABLE as error:
             raise LocalClusterError(
                 f"{path} cannot be read ({error}). Stop the cluster's servers by hand, and then remove the file"
             ) from None
-        self.settings, self.servers = record.settings, record.servers
+        self.settings, self.servers = manifest.settings, manifest.servers
 
     def _save(self) -> None:
-        path = self.folder / _RECORD
+        path = self.folder / _MANIFEST
         with self._folder_errors(), replacing(path, path.with_suffix(".new"), 0o666) as file:
-            file.write(msgspec.json.format(msgspec.json.encode(_ClusterRecord(self.settings, self.servers))))
+            file.write(msgspec.json.format(msgspec.json.encode(_ClusterManifest(self.settings, self.servers))))
 
     @contextmanager
     def _folder_errors(self) -> Iterator[None]:

@@ -29,7 +29,7 @@ from storage.kv.messages.layout import WAITING_KEY, instance_of, queue_of
 from storage.kv.messages.protocol import delete
 from storage.kv.state.claims import state_prefix
 from storage.kv.state.keyed_jobs import blocked_prefix
-from storage.kv.state.records import deadline_of, first_head, lease_of, revision_of, value_of, with_deadline
+from storage.kv.state.stored_values import deadline_of, first_head, lease_of, revision_of, value_of, with_deadline
 from storage.kv.store import KeyValueStore
 from storage.levels import LEVEL
 from transport.system.clock import real_monotonic
@@ -223,7 +223,7 @@ class MemoryStore:
 
     def revision_of(self, key: str) -> int:
         """The revision of a key, or 0."""
-        return revision_of(self.store.keyspace.record(key_bytes(key)))
+        return revision_of(self.store.keyspace.stored(key_bytes(key)))
 
     def clear(self) -> None:
         """Remove all keys but those of the locks and leases that the program holds."""

@@ -10,8 +10,9 @@
 - chunk_stream.py: the chunks of a snapshot
 - errors.py: the errors of files and snapshots
 
-In the key-value store, a *record* is a key's value with its revisions, lease and deadline. The records and each index
-are sorted maps, which consist of *blocks*. A block has *hot* pairs in a dict, and its other pairs in compressed
-*pages*. A key is *stale* in a page if it has been overwritten or deleted since. Small indexes that are not in use are
-*closed*, and share one map. An *envelope* is the first byte of a command or a result, which says what kind it is.
+In the key-value store, a *stored value* is a key's value with its revisions, lease and deadline. The stored values and
+each index are sorted maps, which consist of *segments*. A segment has *hot* pairs in a dict, and its other pairs in
+compressed *pages*. A key is *stale* in a page if it has been overwritten or deleted since. Small indexes that are not
+in use are *closed*, and share one map. An *envelope* is the first byte of a command or a result, which says what kind
+it is.
 """

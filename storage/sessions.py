@@ -87,41 +87,41 @@ from transport.util.decoding import UNDECODABLE, Decode, decoder
 # length and its record; a length of 0; a CRC-32 of all before it. The application's own snapshot begins with the next
 # chunk. From level 8 on, a session with large results has several records in a row.
 
-Record = tuple[bytes, int, dict[int, bytes | Failure]]
+SavedSession = tuple[bytes, int, dict[int, bytes | Failure]]
 """A session's id, its first unacknowledged sequence (`below`), and its outcomes by their sequence."""
 
 _MAGIC: Final = b"QSM2"
 _HEADER: Final = Struct(">4sQQ")
 _NUMBER: Final = Struct(">I")
-_RECORD_BYTES: Final = 256 << 10
+_SAVED_BYTES: Final = 256 << 10
 """The most results that are copied in one go: a larger session is split in a snapshot, and is never packed."""
 _encode = msgspec.msgpack.Encoder().encode
-_decode: Decode[Record] = decoder(Record)
+_decode: Decode[SavedSession] = decoder(SavedSession)
 # Not wrapped by `decoder`, since every server decodes every write.
 _decode_commands = msgspec.msgpack.Decoder(SessionCommands).decode
 
 
-def write_sessions(last_number: int, time_ms: int, records: Iterable[Record]) -> Iterator[bytes]:
+def write_sessions(last_number: int, time_ms: int, saved_sessions: Iterable[SavedSession]) -> Iterator[bytes]:
     """The sessions as chunks, each made when it is taken."""
-    return chunks_of(_pieces(last_number, time_ms, records))
+    return chunks_of(_pieces(last_number, time_ms, saved_sessions))
 
 
-def _pieces(last_number: int, time_ms: int, records: Iterable[Record]) -> Iterator[bytes]:
+def _pieces(last_number: int, time_ms: int, saved_sessions: Iterable[SavedSession]) -> Iterator[bytes]:
     yield _HEADER.pack(_MAGIC, last_number, time_ms)
-    for record in records:
-        encoded = _encode(record)
+    for saved in saved_sessions:
+        encoded = _encode(saved)
         yield _NUMBER.pack(len(encoded))
         yield encoded
     yield _NUMBER.pack(0)
 
 
-def _short_records(records: Iterable[Record]) -> Iterator[Record]:
+def _split_sessions(saved_sessions: Iterable[SavedSession]) -> Iterator[SavedSession]:
     """Split the record of a session with large results, so that it is never copied as a whole."""
-    for name, below, outcomes in records:
+    for name, below, outcomes in saved_sessions:
         some: dict[int, bytes | Failure] = {}
         size = 0
         for sequence, outcome in outcomes.items():
-            if size >= _RECORD_BYTES:
+            if size >= _SAVED_BYTES:
                 yield name, below, some
                 some, size = {}, 0
             some[sequence] = outcome
@@ -130,7 +130,7 @@ def _short_records(records: Iterable[Record]) -> Iterator[Record]:
 
 
 def read_sessions[Gathered](
-    chunks: Iterable[bytes], gather: Callable[[Iterator[Record]], Gathered]
+    chunks: Iterable[bytes], gather: Callable[[Iterator[SavedSession]], Gathered]
 ) -> tuple[int, int, Gathered, Iterator[bytes]]:
     """The last session's number, the log's time, the sessions, and the chunks after them. Raises BadSnapshotError.
 
@@ -140,33 +140,33 @@ def read_sessions[Gathered](
     magic, last_number, time_ms = _HEADER.unpack(stream.take(_HEADER.size))
     if magic != _MAGIC:
         raise BadSnapshotError("the snapshot begins with an unknown header, so it was written by another release")
-    sessions = gather(_whole_records(stream))
+    sessions = gather(_whole_sessions(stream))
     stream.check("what the snapshot holds of sessions")
     if not stream.is_between_chunks():
         raise BadSnapshotError("there is more data after the end of the sessions")
     return last_number, time_ms, sessions, stream.untouched()
 
 
-def _whole_records(stream: ChunkStream) -> Iterator[Record]:
-    """One record for each session. The records that `_short_records` has split are joined again."""
-    whole: Record | None = None
+def _whole_sessions(stream: ChunkStream) -> Iterator[SavedSession]:
+    """One record for each session. The records that `_split_sessions` has split are joined again."""
+    whole: SavedSession | None = None
     while True:
         (length,) = _NUMBER.unpack(stream.take(_NUMBER.size))
         if length == 0:
             break
         try:
-            record = _decode(stream.take(length))
+            saved = _decode(stream.take(length))
         except ValueError as error:
             raise BadSnapshotError(f"a session of the snapshot does not decode: {error}") from error
-        if len(record[0]) != SESSION_ID_BYTES:
+        if len(saved[0]) != SESSION_ID_BYTES:
             raise BadSnapshotError("a session of the snapshot has no proper id")
         if whole is None:
-            whole = record
-        elif whole[0] == record[0]:
-            whole[2].update(record[2])
+            whole = saved
+        elif whole[0] == saved[0]:
+            whole[2].update(saved[2])
         else:
             yield whole
-            whole = record
+            whole = saved
     if whole is not None:
         yield whole
 
@@ -248,7 +248,7 @@ class _Session:
 
     def packed(self) -> _Session | bytes:
         """This session as bytes, unless its results are too large to be copied quickly."""
-        if self.size > _RECORD_BYTES:
+        if self.size > _SAVED_BYTES:
             return self
         # The encoder allocates up to half as much again as it needs, and only a copy gives that back.
         return bytes(memoryview(_encode((self.acknowledged, self.outcomes))))
@@ -492,23 +492,23 @@ class SessionMachine(StateMachine):
     @frozen_view
     def snapshot(self) -> Iterable[bytes]:
         """The sessions as of now, then the application's snapshot."""
-        return chain(self._written(self._records()), map(sound_chunk, snapshot_of(self._inner)))
+        return chain(self._written(self._saved_sessions()), map(sound_chunk, snapshot_of(self._inner)))
 
     @frozen_view
     def compared_state(self) -> Iterable[bytes]:
         """What replicas compare of the snapshot (digests.py)."""
-        records = (
+        saved_sessions = (
             (name, below, {sequence: compared_outcome(outcomes[sequence]) for sequence in sorted(outcomes)})
-            for name, below, outcomes in self._records()
+            for name, below, outcomes in self._saved_sessions()
         )
-        return chain(self._written(records), compared_state_of(self._inner))
+        return chain(self._written(saved_sessions), compared_state_of(self._inner))
 
-    def _written(self, records: Iterable[Record]) -> Iterator[bytes]:
+    def _written(self, saved_sessions: Iterable[SavedSession]) -> Iterator[bytes]:
         if self._level >= PIECES_LEVEL:
-            records = _short_records(records)
-        return write_sessions(self._last_number, self.time_ms, records)
+            saved_sessions = _split_sessions(saved_sessions)
+        return write_sessions(self._last_number, self.time_ms, saved_sessions)
 
-    def _records(self) -> Iterator[Record]:
+    def _saved_sessions(self) -> Iterator[SavedSession]:
         # This part runs at the call, and holds up the server, while the generators below run as the snapshot is
         # written. Packed sessions never change, so only the others have to be copied now.
         names = list(self._sessions)
@@ -522,7 +522,10 @@ class SessionMachine(StateMachine):
     def restore(self, chunks: Iterable[bytes]) -> None:
         """Replace everything. Raises BadSnapshotError, with everything as before."""
         last_number, time_ms, sessions, rest = read_sessions(
-            chunks, lambda records: {name: _Session(below, outcomes).packed() for name, below, outcomes in records}
+            chunks,
+            lambda saved_sessions: {
+                name: _Session(below, outcomes).packed() for name, below, outcomes in saved_sessions
+            },
         )
         self._note_use()
         self._inner.restore(rest)

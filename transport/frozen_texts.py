@@ -221,14 +221,14 @@ MSGSPEC_PATH: Final = r"`\$([^`]*)`$"
 
 # These only add advice to an error.  If a library rewords one, the advice is missing and a test says so.
 MSGSPEC_NULL_FOR_FLOAT: Final = "`float`, got `null`"
-MSGSPEC_PLACE: Final = r"\(byte (\d+)\)"
+MSGSPEC_POSITION: Final = r"\(byte (\d+)\)"
 MSGSPEC_AT_OP: Final = ".op`"
 MSGSPEC_NO_OP: Final = "field `op`"
 MSGSPEC_AT_TEST: Final = ".test`"
 MSGSPEC_AT_ROLE: Final = ".role`"
 MSGSPEC_AT_TOKEN: Final = "`$.token`"
 PYDANTIC_HIDDEN_SECRET: Final = "'**********'"
-TOML_PLACE: Final = r"\(at line (\d+), column (\d+)\)"
+TOML_POSITION: Final = r"\(at line (\d+), column (\d+)\)"
 TOML_BAD_VALUE: Final = "Invalid value", "Expected newline"
 
 # --- since 0.12.0: results of commands --------------------------------------------------------------------------------

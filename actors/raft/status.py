@@ -274,7 +274,7 @@ def with_store(status: RaftStatus, keys: Keyspace, quota: Quota) -> RaftStatus:
     return replace(
         status,
         has_keys=True,
-        store_keys=len(keys.records),
+        store_keys=len(keys.stored_values),
         store_bytes=keys.charged_bytes,
         store_quota_bytes=quota.limit,
         store_full=quota.alarm(keys) if quota.is_full else "",
@@ -289,8 +289,8 @@ def index_builds(keys: Keyspace) -> WorkDone:
     building = keys.indexes.building
     sample = [*islice(building.values(), _SAMPLED_BUILDS)]
     # `table` is the prefix of a table's keys, and `next_row` is the key that its build has reached.
-    done = sum(keys.records.count(index.table, index.next_row or index.table) for index in sample)
-    total = sum(keys.records.count(*prefix_span(index.table)) for index in sample)
+    done = sum(keys.stored_values.count(index.table, index.next_row or index.table) for index in sample)
+    total = sum(keys.stored_values.count(*prefix_span(index.table)) for index in sample)
     return WorkDone("building indexes", done * len(building) // len(sample), total * len(building) // len(sample))
 
 

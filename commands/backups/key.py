@@ -66,16 +66,16 @@ def with_key(target: Target, key: BackupKey | None, *, takes_plain: bool = True)
     """
     has_warned = False
 
-    def on_plain(place: str) -> None:
+    def on_plain(location: str) -> None:
         nonlocal has_warned
         if not takes_plain:
             raise BackupKeyError(
-                f"{place} is not encrypted, so anyone who can write to the target could have made it. If it was "
+                f"{location} is not encrypted, so anyone who can write to the target could have made it. If it was "
                 "written before you added the backup key, add --restore-plain"
             )
         if not has_warned:
             has_warned = True
-            _warn_of_plain(place)
+            _warn_of_plain(location)
 
     return EncryptedTarget(target, BackupKeyring(key), on_plain)
 
@@ -115,5 +115,5 @@ def decrypted(file: BinaryIO, shown: str, key: BackupKey | None, home: Target | 
     return as_file(pieces())
 
 
-def _warn_of_plain(place: str) -> None:
-    say(f"warning: {escaped(place)} is not encrypted, so the backup key cannot prove that it is authentic", err=True)
+def _warn_of_plain(location: str) -> None:
+    say(f"warning: {escaped(location)} is not encrypted, so the backup key cannot prove that it is authentic", err=True)

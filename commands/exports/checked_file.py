@@ -50,20 +50,20 @@ class CheckedFile:
 
     def add(self, lines: Iterator[FileRow]) -> None:
         """Store the rows of these lines. Raises LineError if two lines give different rows for one key."""
-        # `records` keeps these two at the line that it has yielded last, which is the culprit if the insert fails.
+        # `table_rows` keeps these two at the line that it has yielded last, which is the culprit if the insert fails.
         number, row = 0, ExportRow("", b"")
 
-        def records() -> Iterator[tuple[object, ...]]:
+        def table_rows() -> Iterator[tuple[object, ...]]:
             nonlocal number, row
             for number, row, is_verbatim, _ in lines:
                 # bytearray and int are faster, because sqlite3 looks for an adapter for each bytes and bool.
                 yield row.key, bytearray(row.value), row.deadline, number, int(is_verbatim)
 
         # A key that comes twice stops the insert, but OR FAIL keeps the rows before it. If both lines say the same, a
-        # new `records` goes on with the rest of `lines`.
+        # new `table_rows` goes on with the rest of `lines`.
         while True:
             try:
-                self._database.executemany("INSERT OR FAIL INTO rows VALUES (?, ?, ?, ?, ?)", records())
+                self._database.executemany("INSERT OR FAIL INTO rows VALUES (?, ?, ?, ?, ?)", table_rows())
                 break
             except sqlite3.IntegrityError:
                 *first, first_line, _ = self._run("SELECT * FROM rows WHERE key = ?", (row.key,)).fetchone()

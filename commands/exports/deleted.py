@@ -9,8 +9,8 @@ of the span and all changes after it, and keep each key's last value in a tempor
 - `unseen` has the keys that the log deletes without ever having shown a value, for a warning.
 
 A `Timeline` reads the target, and calls two methods of `_LastDeletions`. `load` gets a whole state, at the start and
-after each gap in the log. `apply` gets each *frame*, which holds the net changes of one upload to the log. A key that
-was created and deleted within one frame therefore never shows a value.
+after each gap in the log. `apply` gets each *change set*, which holds the net changes of one upload to the log. A key
+that was created and deleted within one change set therefore never shows a value.
 """
 
 import asyncio
@@ -28,12 +28,12 @@ from storage.backup.chain import moment_text
 from storage.backup.file_format import BackupError, BackupReader, BackupWriter, Head
 from storage.backup.overlay import Overlaid
 from storage.backup.replay import BrokenLogError
-from storage.backup.segments import Frame
+from storage.backup.segments import ChangeSet
 from storage.backup.target import Target
 from storage.backup.timeline import Gap, Timeline, TooEarlyError
 from storage.kv.messages.keys import Span, key_bytes, key_text
 from storage.kv.messages.layout import key_path_of
-from storage.kv.state.records import deadline_of, key_value, revision_of
+from storage.kv.state.stored_values import deadline_of, key_value, revision_of
 from transport.util.text import counted, escaped
 
 _SCHEMA: Final = """
@@ -127,7 +127,7 @@ class _LastDeletions:
             )
         self._loads += 1
         for pairs in state.pairs():
-            # `heads`, `ttls_ms` and `deadlines` describe the keys of this block. A backup without heads does not know
+            # `heads`, `ttls_ms` and `deadlines` describe the keys of this section. A backup without heads does not know
             # when each key was changed, so its own revision stands in.
             revisions = [*map(revision_of, state.heads)] or [head.revision] * len(pairs)
             for (key, value), revision in zip(pairs, revisions, strict=True):
@@ -140,23 +140,24 @@ class _LastDeletions:
             await asyncio.sleep(0)
         self._delete(head.made_at, "load < ?", self._loads)
 
-    def apply(self, frame: Frame, repeated: list[Span]) -> None:
-        """Apply one frame. repeated: the ranges of keys whose deletions an earlier frame may already have reported."""
+    def apply(self, change_set: ChangeSet, repeated: list[Span]) -> None:
+        """Apply one change set. repeated: the ranges of keys whose deletions an earlier change set may already have
+        reported."""
         # A record is a key's value with its revisions. A deleted key has none.
-        for key, record in frame.changes.items():
+        for key, stored in change_set.changes.items():
             text = key_text(key)
             is_wanted = text.startswith(self._prefixes)
-            if record:
-                kv = key_value(key, record)
+            if stored:
+                kv = key_value(key, stored)
                 self._note(text, kv.value)
                 if is_wanted:
-                    # The key was created after `frame.after`, the revision at which the frame begins. So an older live
-                    # row with this key was deleted within the frame.
-                    if kv.create_revision > frame.after:
-                        self._delete(frame.at, "key = ? AND revision < ?", key, kv.create_revision)
-                    deadline = _LEASED if kv.lease else deadline_of(record)
+                    # The key was created after `change_set.after`, the revision at which the change set begins. So an
+                    # older live row with this key was deleted within the change set.
+                    if kv.create_revision > change_set.after:
+                        self._delete(change_set.at, "key = ? AND revision < ?", key, kv.create_revision)
+                    deadline = _LEASED if kv.lease else deadline_of(stored)
                     self._execute(_PUT, (key, kv.value, deadline, kv.mod_revision, self._loads))
-            elif is_wanted and not self._delete(frame.at, "key = ?", key):
+            elif is_wanted and not self._delete(change_set.at, "key = ?", key):
                 # The key was deleted, but was not live. Unless that deletion was seen before, we have missed its value.
                 is_news = not any(start <= key < end for start, end in repeated)
                 # We do not warn of a key outside of classes, because it may just have been a lock.
@@ -164,8 +165,8 @@ class _LastDeletions:
                     self._execute("REPLACE INTO unseen VALUES (?)", (text,))
         # A sweep is a large delete, given as (start, end, revision). It removes all keys in that range that were last
         # changed up to that revision.
-        for sweep in frame.sweeps:
-            self._delete(frame.at, "key >= ? AND key < ? AND revision <= ?", *sweep)
+        for sweep in change_set.sweeps:
+            self._delete(change_set.at, "key >= ? AND key < ? AND revision <= ?", *sweep)
         self._progress.show(0, self._bytes)
 
     def _note(self, key: str, value: bytes) -> None:

@@ -25,7 +25,7 @@ from storage.kv.messages.etcd_protocol import DeadlinesRequest, EtcdError, Range
 from storage.kv.messages.keys import Span, key_bytes, key_text, prefix_span
 from storage.kv.messages.layout import BEING_RESTORED, instance_of
 from storage.kv.messages.protocol import Failed, decode_result, encode, etcd_result
-from storage.kv.state.records import deadline_of
+from storage.kv.state.stored_values import deadline_of
 from transport.client.errors import NotFound
 from transport.version import __version__
 

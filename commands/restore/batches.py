@@ -54,8 +54,8 @@ from storage.kv.messages.keys import key_bytes
 from storage.kv.messages.layout import (
     ROOT,
     UNIQUE_PAUSE,
-    is_block,
     is_counter,
+    is_key_range,
     is_locator,
     is_unique_flag,
     is_unique_pause,
@@ -64,7 +64,7 @@ from storage.kv.messages.layout import (
 from storage.kv.messages.protocol import TXN_OPS_MAX, Changed, Compare, Delete, Put, encode, etcd_result
 from storage.kv.state.deadlines import EXPIRY_MAX_MS, TIME_LEFT_MAX_MS, is_claim, is_waiting_item
 from storage.kv.state.leases import TTL_MAX_MS
-from storage.kv.state.records import value_of
+from storage.kv.state.stored_values import value_of
 from transport.client.errors import BadRequest, ClientError, NotFound, Refused, RequestFailed
 from transport.protocol import ForStore
 from transport.system.clock import boot_time
@@ -323,7 +323,7 @@ def _to_restore(
         key = key_bytes(row.key)
         if key in survey.jumps:
             yield row._replace(value=value_of(survey.jumps[key]))
-        elif not (is_block(key) or is_unique_flag(row.key)):
+        elif not (is_key_range(key) or is_unique_flag(row.key)):
             yield row
 
 

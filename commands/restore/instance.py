@@ -48,8 +48,8 @@ from storage.kv.messages.key_counters import after_gap
 from storage.kv.messages.keys import key_bytes
 from storage.kv.messages.layout import (
     INDEXES,
-    KEY_BLOCKS,
     KEY_COUNTERS,
+    KEY_RANGES,
     QUEUES,
     RESERVATIONS_KEY,
     UNIQUE_FLAG,
@@ -152,7 +152,7 @@ def _checked_rows(
         elif lacks_writes and is_counter(key_bytes(row.key)):
             # The counter of `Table.add` jumps ahead, so that no key is given out twice.
             yield row._replace(value=after_gap(row.value))
-        elif row.key in kept or not row.key.startswith((INDEXES, KEY_BLOCKS, RESERVATIONS_KEY), len(prefix)):
+        elif row.key in kept or not row.key.startswith((INDEXES, KEY_RANGES, RESERVATIONS_KEY), len(prefix)):
             yield row
 
     if findings := [*misread.findings(), *duplicates.findings]:

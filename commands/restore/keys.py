@@ -35,7 +35,7 @@ from storage.kv.messages.etcd_protocol import (
 )
 from storage.kv.messages.keys import key_bytes, key_text
 from storage.kv.messages.protocol import Failed, Page, decode_result, encode, etcd_result, list_keys
-from storage.kv.state.records import is_lock
+from storage.kv.state.stored_values import is_lock
 from transport.client.errors import BadRequest, Refused
 from transport.frozen_texts import RESTORE_GIVEN_UP, STORE_FULL
 from transport.util.text import counted
@@ -99,9 +99,9 @@ def restore_keys(
         elif force:
             mode = "overwrite"
         now_us, first_revision = new_epoch(survey.head, alive.header.revision)
-        # A lock gets a new revision, so that a write which is guarded by its old token fails. `survey.places` numbers
+        # A lock gets a new revision, so that a write which is guarded by its old token fails. `survey.ranks` numbers
         # the keys that get new revisions, and we set one revision aside for each.
-        last_revision = first_revision + len(survey.places)
+        last_revision = first_revision + len(survey.ranks)
         plan = StorePlan(mode=mode, wall_us=now_us, first_revision=first_revision, last_revision=last_revision)
         parts_min = _parts_needed(mode, survey.parts, store_keys)
         # If a lease of the backup is still alive, its owner has since released the locks that the store lacks. So the

@@ -23,10 +23,10 @@ from quorate.replicated.encoding.layout import instance_of, path_segment
 from quorate.replicated.method_runs import is_method_running
 from quorate.replicated.transactions.transaction import Transaction, prefix_end
 from quorate.sync_client import AnyClient
-from storage.kv.messages.layout import CHANGES, INDEXES, KEY_BLOCKS, KEY_COUNTERS, RESERVATIONS_KEY, SCHEDULES
+from storage.kv.messages.layout import CHANGES, INDEXES, KEY_COUNTERS, KEY_RANGES, RESERVATIONS_KEY, SCHEDULES
 from storage.kv.messages.protocol import LIST_LIMIT_MAX
 
-_INTERNAL: Final = (RESERVATIONS_KEY, INDEXES, CHANGES, SCHEDULES, KEY_BLOCKS, KEY_COUNTERS)
+_INTERNAL: Final = (RESERVATIONS_KEY, INDEXES, CHANGES, SCHEDULES, KEY_RANGES, KEY_COUNTERS)
 """The beginnings of the keys in which Quorate keeps its own records. An instance with only such keys is not listed."""
 _PAGE_ROWS: Final = 8
 """A page is small, because one row of an instance is enough to show its name."""

@@ -16,11 +16,12 @@
 - restorable_store.py, store_draft.py: restoring the key-value store, and building its new state
 
 A target holds *bases*, which are backup files, and a *log* of the changes since. This log is not Raft's. It consists of
-numbered *segments*, each with *frames*, and a frame leads from one revision to a later one. A *part* of the log is an
-object with one segment or several merged ones. A *takeover* is the frame with which the founders of a new cluster say
-which state they have restored. A *walk* follows the frames from one base (chain.py). A backup is *good* unless it is
-*stale*, because it was read without a quorum, or *in doubt*, because its server's copy may be damaged.
+numbered *segments*, each with *change sets*, and a change set leads from one revision to a later one. A *part* of the
+log is an object with one segment or several merged ones. A *takeover* is the change set with which the founders of a
+new cluster say which state they have restored. A *walk* follows the change sets from one base (chain.py). A backup is
+*good* unless it is *stale*, because it was read without a quorum, or *in doubt*, because its server's copy may be
+damaged.
 
-A *record* is a key's value after a *head* with its revisions, lease and deadline. A restore sends the records to the
-servers as an *upload*, whose pieces are called parts too.
+A *stored value* is a key's value after a *head* with its revisions, lease and deadline. A restore sends the stored
+values to the servers as an *upload*, whose pieces are called parts too.
 """

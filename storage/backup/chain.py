@@ -1,18 +1,18 @@
 """Decides what a target can restore: which base to begin with, and how far the log leads on from it.
 
 A *base* is a whole backup. The *log* holds the later changes in numbered *segments*, and is not Raft's log. A base's
-`log_from` is the segment with which its log goes on, or 0 if its cluster shipped no changes. A segment has *frames*,
-and each frame leads from the revision `after` to `revision`. There are three kinds of frame:
+`log_from` is the segment with which its log goes on, or 0 if its cluster shipped no changes. A segment has *change
+sets*, and each change set leads from the revision `after` to `revision`. There are three kinds of change set:
 
     changes    has the keys that have changed
     break      declares a gap, whose changes are unknown
     takeover   says that the founders of a new cluster have restored revision `after` of the cluster `parent`
 
-The caller shows a `Walk` every frame from the base's first segment on, and applies those that it `takes`. It must stop
-once `next_at` is set, because the walk has then met a frame that is too late. This is a walk up to 10:30, from a base
-of cluster A at revision 20:
+The caller shows a `Walk` every change set from the base's first segment on, and applies those that it `takes`. It must
+stop once `next_at` is set, because the walk has then met a change set that is too late. This is a walk up to 10:30,
+from a base of cluster A at revision 20:
 
-    time    cluster   frame                          the walk
+    time    cluster   change set                          the walk
     09:59   A         changes 15 to 20               skips it, because the base has these changes
     10:01   A         changes 20 to 26               takes it
     10:02   A         break 26 to 30                 stays at 26, and sets `broken_at`
@@ -22,14 +22,14 @@ of cluster A at revision 20:
 
 This module does no I/O, and knows a state only by its cluster and its revision. The rules are:
 
-1. A frame is taken if its range includes the revision that the walk has reached. A frame whose changes are in the
-   state already is skipped.
+1. A change set is taken if its range includes the revision that the walk has reached. A change set whose changes are in
+   the state already is skipped.
 2. The walk does not get past a gap, whether a break declares it or revisions are missing. Only a later base leads on.
 3. A takeover is taken if its founders have restored exactly the walk's state, even if a gap was declared in between.
    If they have restored another state, the walk's base is a dead end, and the takeover names the right base. That
    happens if a paused server of the old cluster uploads a backup after the founders have chosen theirs.
-4. Numbers give the order, and times only say where to stop: before the first frame that is dated too late. So a wrong
-   clock never leaves out a change in the middle.
+4. Numbers give the order, and times only say where to stop: before the first change set that is dated too late. So a
+   wrong clock never leaves out a change in the middle.
 
 The functions after `Walk` choose the bases for a time, and the range of segments to read.
 """
@@ -41,7 +41,7 @@ from typing import Final
 
 from storage.backup.catalog import Backup
 from storage.backup.file_format import Head
-from storage.backup.segments import Frame, Part, Uncommitted
+from storage.backup.segments import ChangeSet, Part, Uncommitted
 from storage.kv.state.keyspace import PendingDelete
 
 NOTHING: Final = Head(0, "", 0.0, "")
@@ -51,7 +51,7 @@ NOTHING: Final = Head(0, "", 0.0, "")
 class Walk:
     """A way through the log from one base, up to the time `until`.
 
-    `head` is the first block of the base's file, with its cluster, revision and time. A walk from an empty store has
+    `head` is the first section of the base's file, with its cluster, revision and time. A walk from an empty store has
     None as its base and NOTHING as its head.
     """
 
@@ -62,85 +62,91 @@ class Walk:
         self.sweeps: list[PendingDelete] = []
         """The large deletes that have begun in that state, but have not removed all their keys yet."""
         self.uncommitted: Uncommitted | None = None
-        """Set if the last frame that was taken has revisions that its cluster may never have committed."""
+        """Set if the last change set that was taken has revisions that its cluster may never have committed."""
         self.has_moved = False
-        """Whether a frame was taken."""
+        """Whether a change set was taken."""
         self.next_at: float | None = None
-        """The time of the first frame that is too late. The walk has ended if it is set."""
+        """The time of the first change set that is too late. The walk has ended if it is set."""
         self.is_next_undated = False
-        """Whether some of that frame's changes may not be too late after all. An *undated* frame says only that its
-        changes were made between its `since` and its `at`, because their exact times were lost."""
+        """Whether some of that change set's changes may not be too late after all. An *undated* change set says only
+        that its changes were made between its `since` and its `at`, because their exact times were lost."""
         self.broken_at: float | None = None
-        """The time of the first frame that does not lead on from here. A later frame that is taken resets it."""
+        """The time of the first change set that does not lead on from here. A later change set that is taken resets
+        it."""
         self.other_base: str | None = None
         """Set by a takeover whose founders have restored another state (rule 3). It is the name of their base, or ""
-        if they began with an empty store. A later frame that is taken resets it."""
+        if they began with an empty store. A later change set that is taken resets it."""
         self._head, self._until = head, until
         self._knows_first_segment = base is None or base.log_from > 0
         """Whether it is known at which segment this walk's log begins. If not, the caller may begin too early."""
         self._is_after_break = False
-        """Whether the walk's cluster has declared a gap since the last frame that was taken (rule 2)."""
+        """Whether the walk's cluster has declared a gap since the last change set that was taken (rule 2)."""
 
-    def takes(self, cluster_id: str, frame: Frame) -> bool:
-        """Look at the next frame, which the cluster `cluster_id` wrote, and return whether it must be applied."""
-        # After a declared gap, the later frames of the walk's own cluster count as those of a stranger.
+    def takes(self, cluster_id: str, change_set: ChangeSet) -> bool:
+        """Look at the next change set, which the cluster `cluster_id` wrote, and return whether it must be applied."""
+        # After a declared gap, the later change sets of the walk's own cluster count as those of a stranger.
         is_own = cluster_id == self.cluster_id and not self._is_after_break
-        if is_own and self._includes(frame):
-            # A walk that has not moved is still at its base, which includes this frame. So the earlier frames that did
-            # not fit are older than the base too, and do not break the chain.
+        if is_own and self._includes(change_set):
+            # A walk that has not moved is still at its base, which includes this change set. So the earlier change sets
+            # that did not fit are older than the base too, and do not break the chain.
             if not self.has_moved:
                 self.broken_at = self.other_base = None
             return False
-        is_successor = frame.kind == "takeover" and (frame.parent, frame.after) == (self.cluster_id, self.revision)
+        is_successor = change_set.kind == "takeover" and (change_set.parent, change_set.after) == (
+            self.cluster_id,
+            self.revision,
+        )
         is_stranger = not (is_own or is_successor)
-        if is_stranger and self._is_before_base(frame):
+        if is_stranger and self._is_before_base(change_set):
             return False
-        if frame.at > self._until:
-            self.next_at = frame.at
-            self.is_next_undated = frame.is_undated and frame.since < self._until
+        if change_set.at > self._until:
+            self.next_at = change_set.at
+            self.is_next_undated = change_set.is_undated and change_set.since < self._until
             return False
-        is_continuation = is_own and frame.kind == "changes" and frame.after <= self.revision
+        is_continuation = is_own and change_set.kind == "changes" and change_set.after <= self.revision
         if is_continuation or is_successor:
-            self._move_past(cluster_id, frame)
+            self._move_past(cluster_id, change_set)
             return True
-        self._note_gap(frame, is_own=is_own)
+        self._note_gap(change_set, is_own=is_own)
         return False
 
-    def _is_before_base(self, frame: Frame) -> bool:
-        """Whether we see a stranger's frame only because the caller has begun to read too early."""
+    def _is_before_base(self, change_set: ChangeSet) -> bool:
+        """Whether we see a stranger's change set only because the caller has begun to read too early."""
         if self._knows_first_segment or self.has_moved:
             return False
-        return frame.at < self._head.made_at
+        return change_set.at < self._head.made_at
 
-    def _move_past(self, cluster_id: str, frame: Frame) -> None:
-        self.cluster_id, self.revision = cluster_id, frame.revision
-        self.moment = max(self.moment, frame.at)
-        self.sweeps, self.uncommitted = frame.sweeps, frame.uncommitted
+    def _move_past(self, cluster_id: str, change_set: ChangeSet) -> None:
+        self.cluster_id, self.revision = cluster_id, change_set.revision
+        self.moment = max(self.moment, change_set.at)
+        self.sweeps, self.uncommitted = change_set.sweeps, change_set.uncommitted
         self.has_moved, self._is_after_break = True, False
         self.broken_at = self.other_base = None
 
-    def _note_gap(self, frame: Frame, *, is_own: bool) -> None:
-        """Note a frame that does not lead on from here."""
-        if is_own and frame.kind == "break":
+    def _note_gap(self, change_set: ChangeSet, *, is_own: bool) -> None:
+        """Note a change set that does not lead on from here."""
+        if is_own and change_set.kind == "break":
             self._is_after_break = True
         if self.broken_at is None:
-            self.broken_at = frame.at
-        if frame.kind == "takeover":
-            self.other_base = frame.base
+            self.broken_at = change_set.at
+        if change_set.kind == "takeover":
+            self.other_base = change_set.base
 
     def extend(self, until: float) -> None:
         """Let the walk go on to a later time."""
         self._until, self.next_at = until, None
 
-    def _includes(self, frame: Frame) -> bool:
-        """Whether the state already includes a frame of its own cluster."""
-        if frame.kind == "changes":
-            # A large delete can begin without a revision of its own. So a frame with the state's revision is still
+    def _includes(self, change_set: ChangeSet) -> bool:
+        """Whether the state already includes a change set of its own cluster."""
+        if change_set.kind == "changes":
+            # A large delete can begin without a revision of its own. So a change set with the state's revision is still
             # news if it lists such deletes.
-            return frame.revision < self.revision or (frame.revision == self.revision and not frame.sweeps)
+            return change_set.revision < self.revision or (
+                change_set.revision == self.revision and not change_set.sweeps
+            )
         # A base includes the takeover with which its own cluster began. A break is never included, however low its
         # revisions are: if the servers' disks were put back to an earlier time, the same revisions mean other states.
-        return frame.kind == "takeover" and not self.has_moved and frame.revision <= self.revision
+        return change_set.kind == "takeover" and not self.has_moved and change_set.revision <= self.revision
 
 
 def bases_until(backups: Sequence[Backup], until: float) -> list[Backup]:

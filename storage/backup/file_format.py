@@ -1,23 +1,22 @@
 """The file format of a backup, which holds every key with its value as they were at one revision.
 
 `BackupWriter` and `BackupReader` handle the file as a stream. `BackupPage` and `StatePage` are not part of it: they are
-the answers in which a server hands out the content for one block.
+the answers in which a server hands out the content for one section.
 
-    QUORATE BACKUP 1\n                      the *magic*, which names the format
-    blocks, each: length, CRC-32, payload   both numbers are big-endian, 4 bytes; the payload is MessagePack
-        ["head", revision, cluster id, time made (seconds since the epoch), release, ...]    once (`Head`)
-        ["pairs", [[key, value], ...], {key: ttl in ms}, [record head, ...]]    any number of them, the keys in order
-        ["end", keys, bytes of keys and values]
+    QUORATE BACKUP 1\n the *magic*, which names the format sections, each: length, CRC-32, payload both numbers are
+    big-endian, 4 bytes; the payload is MessagePack ["head", revision, cluster id, time made (seconds since the epoch),
+    release, ...] once (`Head`) ["pairs", [[key, value], ...], {key: ttl in ms}, [stored value head, ...]] any number of
+    them, the keys in order ["end", keys, bytes of keys and values]
 
-The CRC of a block goes on from that of the block before it, so a block cannot be missing, repeated or moved unnoticed.
-A file without its end, or with anything after it, is refused.
+The CRC of a section goes on from that of the section before it, so a section cannot be missing, repeated or moved
+unnoticed. A file without its end, or with anything after it, is refused.
 
-The map of TTLs has the keys with a lease. A *record head* has nothing to do with the file's head. It is the bytes that
-the store keeps in front of a value, with the key's revisions, version, lease and deadline, and each pair has one.
-Release 0.1.0 writes neither the map nor the record heads, and 0.2.0 writes only the map. Every release ignores further
-fields at the end of a block.
+The map of TTLs has the keys with a lease. A *stored value head* has nothing to do with the file's head. It is the bytes
+that the store keeps in front of a value, with the key's revisions, version, lease and deadline, and each pair has one.
+Release 0.1.0 writes neither the map nor the stored value heads, and 0.2.0 writes only the map. Every release ignores
+further fields at the end of a section.
 
-A block in which a key has a deadline has another tag (`TimedPairs`). So releases before 0.4.0, which would make that
+A section in which a key has a deadline has another tag (`TimedPairs`). So releases before 0.4.0, which would make that
 key permanent, refuse such a file, but still read all other files. A deadline is a time of day, so a key expires at the
 same moment however late its backup is restored.
 
@@ -25,7 +24,7 @@ The number in the magic is not a version, but names one of four variants:
 
 1. The keys of the store, as above.
 2. The state of a program's own state machine. Its head names the class, and has Raft's index as its revision. In place
-   of pairs it has blocks ["chunks", [chunk of the snapshot, ...]].
+   of pairs it has sections ["chunks", [chunk of the snapshot, ...]].
 3. Variant 1 for etcd's clients, followed by what those clients look for: zeros up to a multiple of 512 bytes, and the
    SHA-256 of all bytes so far.
 4. Variant 1 or 2, compressed. Each payload is a zstd frame that states its size. The length and the CRC are those of
@@ -41,7 +40,7 @@ from zlib import crc32
 import msgspec
 from zstandard import ZstdCompressor, ZstdDecompressor, ZstdError, frame_content_size
 
-from storage.kv.state.records import REVISION_MAX, are_whole, deadline_of, deadlines_in
+from storage.kv.state.stored_values import REVISION_MAX, are_whole, deadline_of, deadlines_in
 from transport.errors import QuorateError
 from transport.util.decoding import Decode, decoder
 
@@ -54,8 +53,9 @@ ENCRYPTED_MAGIC: Final = b"QUORATE SECRET 1\n"
 FORGED: Final = b"QUORATE FORGED 1\n"
 """What an encrypted file reads as if it fails authentication (encrypted_target.py). It is never stored."""
 WHY_FORGED: Final = "it fails authentication, so it was changed, cut short or renamed"
-BLOCK_BYTES_MAX: Final = 8 << 20
-"""A block has one `BackupPage`, which is under 3 MiB. A longer block is damage, and is refused before it is read."""
+SECTION_BYTES_MAX: Final = 8 << 20
+"""A section has one `BackupPage`, which is under 3 MiB. A longer section is damage, and is refused before it is
+read."""
 
 _MAGICS: Final = MAGIC, STATE_MAGIC, DIGEST_MAGIC, COMPRESSED_MAGIC
 _PREFIX: Final = Struct(">II")
@@ -92,7 +92,7 @@ class Staleness(msgspec.Struct, frozen=True):
 
 
 class Head(msgspec.Struct, tag="head", array_like=True, frozen=True, omit_defaults=True):
-    """The first block, which says which cluster's store this is, and at which revision.
+    """The first section, which says which cluster's store this is, and at which revision.
 
     The flags `stale`, `doubt` and `final` say what a backup is worth, and do not change how it is restored. So earlier
     releases may ignore them.
@@ -114,7 +114,7 @@ class Head(msgspec.Struct, tag="head", array_like=True, frozen=True, omit_defaul
 
 
 class Pairs(msgspec.Struct, tag="pairs", array_like=True, frozen=True):
-    """Some keys with their values, the TTLs of the leased keys, and a record head for each pair or for none."""
+    """Some keys with their values, the TTLs of the leased keys, and a stored value head for each pair or for none."""
 
     pairs: list[Pair]
     ttls_ms: dict[str, int] = {}
@@ -128,14 +128,14 @@ class Pairs(msgspec.Struct, tag="pairs", array_like=True, frozen=True):
 class TimedPairs(Pairs, tag="keys that expire need release 0.4.0 or later", array_like=True, frozen=True):
     """Some keys, of which at least one has a deadline. The tag is a sentence, as earlier releases show it in errors.
 
-    deadlines: by key, in milliseconds since 1970. It is used only if there are no record heads to hold them.
+    deadlines: by key, in milliseconds since 1970. It is used only if there are no stored value heads to hold them.
     """
 
     deadlines: dict[str, Annotated[int, msgspec.Meta(gt=0, le=REVISION_MAX)]] = {}
 
 
 class BackupPage(msgspec.Struct, frozen=True):
-    """A server's answer with the keys for one block. next: the first key of the next page, "" after the last."""
+    """A server's answer with the keys for one section. next: the first key of the next page, "" after the last."""
 
     revision: int
     pairs: list[Pair]
@@ -151,7 +151,7 @@ class Chunks(msgspec.Struct, tag="chunks", array_like=True, frozen=True):
 
 
 class StatePage(msgspec.Struct, frozen=True):
-    """A server's answer with the chunks for one block, as of an index and a time of Raft's log.
+    """A server's answer with the chunks for one section, as of an index and a time of Raft's log.
 
     next: what to ask for to get the next page; "" after the last.
     is_empty: answers a separate request, which asks whether the state is still that of a new instance.
@@ -165,16 +165,16 @@ class StatePage(msgspec.Struct, frozen=True):
 
 
 class Trailer(msgspec.Struct, tag="end", array_like=True, frozen=True):
-    """The last block, with the number of keys and the bytes of all keys and values, or of all chunks."""
+    """The last section, with the number of keys and the bytes of all keys and values, or of all chunks."""
 
     keys: int
     bytes: int
 
 
-Block: TypeAlias = Head | Pairs | TimedPairs | Chunks | Trailer
+Section: TypeAlias = Head | Pairs | TimedPairs | Chunks | Trailer
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode: Decode[Block] = decoder(Block)
+_decode: Decode[Section] = decoder(Section)
 
 
 class BackupOutput(Protocol):
@@ -218,7 +218,7 @@ class BackupWriter:
         self._zstd = ZstdCompressor(level=1) if compress and not with_digest else None
         plain = DIGEST_MAGIC if with_digest else STATE_MAGIC if head.app else MAGIC
         self._write(COMPRESSED_MAGIC if self._zstd else plain)
-        self._block(head)
+        self._section(head)
 
     def add(
         self,
@@ -227,27 +227,28 @@ class BackupWriter:
         heads: list[bytes] | None = None,
         deadlines: dict[str, int] | None = None,
     ) -> None:
-        """Write some keys, in order. `heads` are their record heads, and `deadlines` is for a caller without those."""
+        """Write some keys, in order. `heads` are their stored value heads, and `deadlines` is for a caller without
+        those."""
         self.keys += len(pairs)
         self.bytes += _size_of(pairs)
         if deadlines or deadlines_in(heads or ()):
-            self._block(TimedPairs(pairs, ttls_ms or {}, heads or [], deadlines or {}))
+            self._section(TimedPairs(pairs, ttls_ms or {}, heads or [], deadlines or {}))
         else:
-            self._block(Pairs(pairs, ttls_ms or {}, heads or []))
+            self._section(Pairs(pairs, ttls_ms or {}, heads or []))
 
     def add_chunks(self, chunks: list[bytes]) -> None:
         """Write some chunks of a program's state."""
         self.bytes += sum(map(len, chunks))
-        self._block(Chunks(chunks))
+        self._section(Chunks(chunks))
 
     def end(self) -> None:
         """Write the end. The file is not synced yet."""
-        self._block(Trailer(self.keys, self.bytes))
+        self._section(Trailer(self.keys, self.bytes))
         if self._digest:
             self._file.write(self._digest.trailer())
 
-    def _block(self, block: Block) -> None:
-        payload = self._zstd.compress(_encode(block)) if self._zstd else _encode(block)
+    def _section(self, section: Section) -> None:
+        payload = self._zstd.compress(_encode(section)) if self._zstd else _encode(section)
         self._crc = crc32(payload, self._crc)
         self._write(_PREFIX.pack(len(payload), self._crc))
         self._write(payload)
@@ -281,17 +282,17 @@ def _why_not_a_backup(begin: bytes) -> str:
     )
 
 
-def _deadlines_in(block: Pairs) -> dict[str, int]:
-    """The deadlines of a block's keys, from its record heads if it has them."""
-    if not block.heads:
-        return block.deadlines if isinstance(block, TimedPairs) else {}
-    if not deadlines_in(block.heads):
+def _deadlines_in(section: Pairs) -> dict[str, int]:
+    """The deadlines of a section's keys, from its stored value heads if it has them."""
+    if not section.heads:
+        return section.deadlines if isinstance(section, TimedPairs) else {}
+    if not deadlines_in(section.heads):
         return {}
-    return {key: at for (key, _), head in zip(block.pairs, block.heads, strict=True) if (at := deadline_of(head))}
+    return {key: at for (key, _), head in zip(section.pairs, section.heads, strict=True) if (at := deadline_of(head))}
 
 
 class BackupReader:
-    """Reads one backup, block by block. Raises BackupError with `name` in it for an invalid or damaged file.
+    """Reads one backup, section by section. Raises BackupError with `name` in it for an invalid or damaged file.
 
     Creating the reader reads `head`. Then iterate once over `chunks` if `head.app` is set, and otherwise over `pairs`.
     `keys` and `bytes` count what has been read so far.
@@ -303,13 +304,13 @@ class BackupReader:
         self._file = file
         self._name = name
         self.parts = 0
-        """How many blocks of chunks were read."""
+        """How many sections of chunks were read."""
         self.ttls_ms: dict[str, int] = {}
-        """The TTLs of the leased keys in the latest block of pairs."""
+        """The TTLs of the leased keys in the latest section of pairs."""
         self.heads: list[bytes] = []
-        """The record heads of the latest block of pairs; empty in the backup of an earlier release."""
+        """The stored value heads of the latest section of pairs; empty in the backup of an earlier release."""
         self.deadlines: dict[str, int] = {}
-        """The deadlines in the latest block of pairs, by key."""
+        """The deadlines in the latest section of pairs, by key."""
         self._crc = 0
         magic = file.read(len(MAGIC))
         if magic == FORGED:
@@ -320,7 +321,7 @@ class BackupReader:
         if self._digest:
             self._digest.add(magic)
         self._zstd = ZstdDecompressor() if magic == COMPRESSED_MAGIC else None
-        head = self._block()
+        head = self._section()
         if not isinstance(head, Head):
             raise self._damaged("it has no head")
         # Unless the file is compressed, its magic has to agree with its head on whether it holds a program's state.
@@ -330,29 +331,29 @@ class BackupReader:
 
     def pairs(self) -> Iterator[list[Pair]]:
         """All pairs, in the order of the keys. If this ends without an error, the backup is whole."""
-        for block in self._blocks(Pairs):
-            self.keys += len(block.pairs)
-            self.bytes += _size_of(block.pairs)
-            self.ttls_ms, self.heads = block.ttls_ms, block.heads
-            self.deadlines = _deadlines_in(block)
-            yield block.pairs
+        for section in self._sections(Pairs):
+            self.keys += len(section.pairs)
+            self.bytes += _size_of(section.pairs)
+            self.ttls_ms, self.heads = section.ttls_ms, section.heads
+            self.deadlines = _deadlines_in(section)
+            yield section.pairs
 
     def chunks(self) -> Iterator[list[bytes]]:
         """All chunks of a program's state.  If this ends without an error, the backup is whole."""
-        for block in self._blocks(Chunks):
+        for section in self._sections(Chunks):
             self.parts += 1
-            self.bytes += sum(map(len, block.chunks))
-            yield block.chunks
+            self.bytes += sum(map(len, section.chunks))
+            yield section.chunks
 
-    def _blocks[B](self, kind: type[B]) -> Iterator[B]:
-        """Yield the blocks up to the end, and check the end against the totals that the caller has added up."""
-        while not isinstance(block := self._block(), Trailer):
-            if not isinstance(block, kind):
-                raise self._damaged("it has two heads" if isinstance(block, Head) else "it mixes keys and chunks")
-            yield block
-        if (block.keys, block.bytes) != (self.keys, self.bytes):
+    def _sections[B](self, kind: type[B]) -> Iterator[B]:
+        """Yield the sections up to the end, and check the end against the totals that the caller has added up."""
+        while not isinstance(section := self._section(), Trailer):
+            if not isinstance(section, kind):
+                raise self._damaged("it has two heads" if isinstance(section, Head) else "it mixes keys and chunks")
+            yield section
+        if (section.keys, section.bytes) != (self.keys, self.bytes):
             found = f"it has {self.keys} keys of {self.bytes} bytes"
-            raise self._damaged(f"{found}, but {block.keys} keys of {block.bytes} bytes were written")
+            raise self._damaged(f"{found}, but {section.keys} keys of {section.bytes} bytes were written")
         if self._digest:
             trailer = self._digest.trailer()
             if self._take(len(trailer)) != trailer:
@@ -365,16 +366,16 @@ class BackupReader:
         for _ in self.chunks() if self.head.app else self.pairs():
             pass
 
-    def _block(self) -> Block:
+    def _section(self) -> Section:
         length, crc = _PREFIX.unpack(self._take(_PREFIX.size))
-        if length > BLOCK_BYTES_MAX:
+        if length > SECTION_BYTES_MAX:
             raise self._damaged(f"a block of {length} bytes")
         payload = self._take(length)
         self._crc = crc32(payload, self._crc)
         if crc != self._crc:
             raise self._damaged("a block does not match its checksum")
         try:
-            if self._zstd and not 0 < (size := frame_content_size(payload)) <= BLOCK_BYTES_MAX:
+            if self._zstd and not 0 < (size := frame_content_size(payload)) <= SECTION_BYTES_MAX:
                 raise self._damaged(f"a block that unpacks to {size} bytes")
             return _decode(self._zstd.decompress(payload) if self._zstd else payload)
         except (ValueError, ZstdError) as error:

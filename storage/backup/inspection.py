@@ -1,9 +1,9 @@
 """Reads everything at a backup target, in order to tell what is damaged and which times can be restored.
 
 `inspect` first downloads and verifies each *base*, or whole backup. It then reads the log of changes once, in the order
-of its numbered *segments*. From every base, a `Walk` follows the log's frames as a restore from that base would, until
-they no longer fit. Each walk gives a `Span` of time that can be restored. For example, a log with a gap from 10:00 to
-10:05 and a new base after it gives one span up to 10:00, and another from 10:05 on.
+of its numbered *segments*. From every base, a `Walk` follows the log's change sets as a restore from that base would,
+until they no longer fit. Each walk gives a `Span` of time that can be restored. For example, a log with a gap from
+10:00 to 10:05 and a new base after it gives one span up to 10:00, and another from 10:05 on.
 
 A backup is *good* if it was read with a quorum, from a copy that was not in doubt. Only good backups begin walks. A
 backup key is *lost* if the present key does not lead to it, so that its files cannot be read.
@@ -147,7 +147,7 @@ class _Walks:
         """The bases whose walks have not begun, each with the number of its first segment and its head."""
         self._going: dict[Walk, float] = {}
         """The walks in progress, each with the first moment that it can restore. That is 0 for the walk from an empty
-        store, until it takes a frame."""
+        store, until it takes a change set."""
 
     def skip_to(self, number: int) -> None:
         """Jump to this segment. All walks that need an earlier segment end, whether they are going or waiting."""
@@ -158,11 +158,11 @@ class _Walks:
     def take(self, segment: Segment) -> None:
         """Show the next segment to all walks, including those that begin with it."""
         self._begin(segment.number)
-        for frame in segment.frames:
-            moved = [walk for walk in self._going if walk.takes(segment.cluster_id, frame)]
+        for change_set in segment.change_sets:
+            moved = [walk for walk in self._going if walk.takes(segment.cluster_id, change_set)]
             if moved:  # These walks now have the same state, so one of them goes on for all, from the earliest moment.
-                self._going[moved[0]] = min(self._going.pop(walk) or frame.at for walk in moved)
-                # A walk has `broken_at` since the first frame that did not fit. Another walk has now got past that
+                self._going[moved[0]] = min(self._going.pop(walk) or change_set.at for walk in moved)
+                # A walk has `broken_at` since the first change set that did not fit. Another walk has now got past that
                 # point, so the broken walks will not go on, and their spans end.
                 for walk in [walk for walk in self._going if walk.broken_at is not None]:
                     self._end(walk)
@@ -170,7 +170,8 @@ class _Walks:
     def finish(self) -> float | None:
         """End all walks, and join their spans.
 
-        If all the last walks are stuck at frames that do not fit, this returns when the log breaks off, and else None.
+        If all the last walks are stuck at change sets that do not fit, this returns when the log breaks off, and else
+        None.
         """
         # A base may have no segments after it yet. Its walk still gives a span, of a single moment.
         self._begin(self._waiting[-1][0] if self._waiting else 0)
@@ -194,6 +195,6 @@ class _Walks:
             self._going[Walk(base, head)] = head.made_at
 
     def _end(self, walk: Walk) -> None:
-        """Turn a walk into a span. A walk from the empty store that took no frame gives none."""
+        """Turn a walk into a span. A walk from the empty store that took no change set gives none."""
         if begin := self._going.pop(walk):
             self.spans.append(Span(begin, walk.moment, walk.cluster_id, walk.revision))

@@ -1,14 +1,14 @@
 """Lays the changes of a target's log over a base, or whole backup, to give the backup of a later moment.
 
-`ChangeOverlay` gathers the changes from the log's *frames*, and keeps only the last change of each key. It is an
+`ChangeOverlay` gathers the changes from the log's *change sets*, and keeps only the last change of each key. It is an
 external sort: when the changes take too much memory, they go to a temporary file as a sorted *run*. `Overlaid` then
-merges the runs and the base in one pass. All methods block, and raise the files' OSError.
+merges the runs and the base in one pass. All methods section, and raise the files' OSError.
 
-A frame has each changed key's *record*, which is a *head* with its revisions, lease and deadline, followed by its
-value. A backup has the values and the heads in separate lists, so the merge splits each record.
+A change set has each changed key's *stored value*, which is a *head* with its revisions, lease and deadline, followed
+by its value. A backup has the values and the heads in separate lists, so the merge splits each stored value.
 
-A *sweep* is a large delete that was still in progress at a cluster's last frame. The merge completes it, by leaving out
-the keys that it would have removed.
+A *sweep* is a large delete that was still in progress at a cluster's last change set. The merge completes it, by
+leaving out the keys that it would have removed.
 """
 
 import heapq
@@ -24,12 +24,12 @@ from msgspec.msgpack import Decoder, encode
 from msgspec.structs import replace
 
 from storage.backup.file_format import BackupReader, BackupWriter, Head, Pair
-from storage.backup.segments import Frame
+from storage.backup.segments import ChangeSet
 from storage.kv.messages.keys import ALL_KEYS, all_key_bytes, key_text
 from storage.kv.state.deadlines import LOG_TIME_BASE, as_time_left
 from storage.kv.state.keyspace import PendingDelete
 from storage.kv.state.leases import TTL_MIN_MS
-from storage.kv.state.records import (
+from storage.kv.state.stored_values import (
     IS_TIMED,
     deadline_of,
     first_head,
@@ -41,23 +41,23 @@ from storage.kv.state.records import (
 
 HELD_BYTES_MAX = 32 << 20
 """The most memory that changes take before they are written as a run."""
-BLOCK_BYTES: Final = 1 << 20
-"""A block of the new backup ends once it has got so much from the changes."""
+SECTION_BYTES: Final = 1 << 20
+"""A section of the new backup ends once it has got so much from the changes."""
 
-_RUN_BLOCK_BYTES: Final = 64 << 10
-"""A run is stored in blocks of this size, because the merge holds one block of each run in memory."""
+_RUN_SECTION_BYTES: Final = 64 << 10
+"""A run is stored in sections of this size, because the merge holds one section of each run in memory."""
 _CHANGE_OVERHEAD_BYTES: Final = 200
-"""About what a change takes in memory beside its key and its record."""
+"""About what a change takes in memory beside its key and its stored value."""
 _KEY: Final = itemgetter(0)
 
 Change: TypeAlias = tuple[bytes, bytes | None, int]
-"""A key, its record or None if it was deleted, and the TTL of its lease or 0."""
+"""A key, its stored value or None if it was deleted, and the TTL of its lease or 0."""
 
-_decode_run_block: Final = Decoder(list[Change]).decode
+_decode_run_section: Final = Decoder(list[Change]).decode
 
 
 class ChangeOverlay:
-    """The changes of the frames that a restore takes, which may come from several successive clusters.
+    """The changes of the change sets that a restore takes, which may come from several successive clusters.
 
     spill: an empty file for the runs. buffer_bytes: a lower limit than HELD_BYTES_MAX for the first run.
     """
@@ -68,27 +68,28 @@ class ChangeOverlay:
         """The latest changes, which are not in a run yet."""
         self._held_bytes = 0
         self._runs: list[list[tuple[int, int]]] = []
-        """The offset and the length of each block of each run."""
-        self._ends: list[Frame] = []
-        """The last frame of each cluster, with the sweeps that it left unfinished and the time of its Raft log. A
-        successor continues neither of these, so each cluster's frame is needed."""
+        """The offset and the length of each section of each run."""
+        self._ends: list[ChangeSet] = []
+        """The last change set of each cluster, with the sweeps that it left unfinished and the time of its Raft log. A
+        successor continues neither of these, so each cluster's change set is needed."""
         self.first_revision = 0
-        """The revision of the first frame."""
+        """The revision of the first change set."""
 
-    def add(self, frame: Frame) -> None:
-        """Take the next frame."""
-        self.first_revision = self.first_revision or frame.revision
-        if frame.kind == "takeover" or not self._ends:
-            # A new cluster begins. The changes in the earlier last frames are dropped, to free their memory.
-            self._ends = [*(replace(end, changes={}) for end in self._ends), frame]
-        self._ends[-1] = frame
-        for key, record in frame.changes.items():
-            lease = lease_of(record) if record else 0
-            # The frame has no TTL for a lease that had ended before it was shipped, so such a key gets the shortest.
-            self._held[key] = key, record, lease and frame.ttls_ms.get(lease, TTL_MIN_MS)
-            self._held_bytes += len(key) + len(record or b"") + _CHANGE_OVERHEAD_BYTES
+    def add(self, change_set: ChangeSet) -> None:
+        """Take the next change set."""
+        self.first_revision = self.first_revision or change_set.revision
+        if change_set.kind == "takeover" or not self._ends:
+            # A new cluster begins. The changes in the earlier last change sets are dropped, to free their memory.
+            self._ends = [*(replace(end, changes={}) for end in self._ends), change_set]
+        self._ends[-1] = change_set
+        for key, stored in change_set.changes.items():
+            lease = lease_of(stored) if stored else 0
+            # The change set has no TTL for a lease that had ended before it was shipped, so such a key gets the
+            # shortest.
+            self._held[key] = key, stored, lease and change_set.ttls_ms.get(lease, TTL_MIN_MS)
+            self._held_bytes += len(key) + len(stored or b"") + _CHANGE_OVERHEAD_BYTES
         # The runs grow, because the merge needs memory for each run, and a long log would give too many small runs.
-        if self._held_bytes > min(HELD_BYTES_MAX, self._buffer_bytes + len(self._runs) * BLOCK_BYTES):
+        if self._held_bytes > min(HELD_BYTES_MAX, self._buffer_bytes + len(self._runs) * SECTION_BYTES):
             self._write_run()
 
     @property
@@ -101,20 +102,20 @@ class ChangeOverlay:
         # `merge` yields equal keys in the order of its inputs, so the first change of each key is its latest.
         latest_first: list[Iterable[Change]] = [self._sorted(), *map(self._read_run, reversed(self._runs))]
         last = None
-        for key, record, ttl_ms in heapq.merge(*latest_first, key=_KEY):
+        for key, stored, ttl_ms in heapq.merge(*latest_first, key=_KEY):
             if key != last:
                 last = key
                 # A deadline from LOG_TIME_BASE on is that of a claim, a consumer's hold on an item of a queue.
-                if record and record[0] == IS_TIMED and deadline_of(record) >= LOG_TIME_BASE:
-                    yield key, self._with_time_left(record), ttl_ms
+                if stored and stored[0] == IS_TIMED and deadline_of(stored) >= LOG_TIME_BASE:
+                    yield key, self._with_time_left(stored), ttl_ms
                 else:
-                    yield key, record, ttl_ms
+                    yield key, stored, ttl_ms
         yield ALL_KEYS[1], None, 0
 
     def _with_time_left(self, claim: bytes) -> bytes:
         """Convert a claim's deadline to the time that is left, as a backup has it.
 
-        The record has the deadline by the clock of Raft's log, which means nothing to another cluster.
+        The stored value has the deadline by the clock of Raft's log, which means nothing to another cluster.
         """
         # Revisions rise from one cluster to the next, so the claim's revision shows which cluster wrote it.
         end = next((end for end in self._ends if revision_of(claim) <= end.revision), self._ends[-1])
@@ -125,9 +126,9 @@ class ChangeOverlay:
 
     def _write_run(self) -> None:
         changes, run, start, size = self._sorted(), [], 0, 0
-        for end, (key, record, _) in enumerate(changes, 1):
-            size += len(key) + len(record or b"") + _CHANGE_OVERHEAD_BYTES
-            if size >= _RUN_BLOCK_BYTES or end == len(changes):
+        for end, (key, stored, _) in enumerate(changes, 1):
+            size += len(key) + len(stored or b"") + _CHANGE_OVERHEAD_BYTES
+            if size >= _RUN_SECTION_BYTES or end == len(changes):
                 run.append((self._spill.seek(0, os.SEEK_END), self._spill.write(encode(changes[start:end]))))
                 start, size = end, 0
         self._runs.append(run)
@@ -136,7 +137,7 @@ class ChangeOverlay:
     def _read_run(self, run: list[tuple[int, int]]) -> Iterator[Change]:
         for offset, length in run:
             self._spill.seek(offset)
-            yield from _decode_run_block(self._spill.read(length))
+            yield from _decode_run_section(self._spill.read(length))
 
 
 class Overlaid:
@@ -152,14 +153,14 @@ class Overlaid:
         self.deadlines: dict[str, int] = {}
         self._base, self._overlay = base, overlay
         self._pairs: list[Pair] = []
-        """The block that is being filled. `heads`, `ttls_ms` and `deadlines` are filled along with it."""
+        """The section that is being filled. `heads`, `ttls_ms` and `deadlines` are filled along with it."""
         self._added_bytes = 0
-        """How much of that block comes from the changes."""
+        """How much of that section comes from the changes."""
 
     def pairs(self) -> Iterator[list[Pair]]:
-        """All pairs, in blocks and in the order of the keys.
+        """All pairs, in sections and in the order of the keys.
 
-        As with a BackupReader, `heads`, `ttls_ms` and `deadlines` describe the block that was yielded last.
+        As with a BackupReader, `heads`, `ttls_ms` and `deadlines` describe the section that was yielded last.
         """
         changes = self._overlay.changes()
         change = next(changes)
@@ -167,7 +168,7 @@ class Overlaid:
             for pairs in base.pairs():
                 heads, start = base.heads or self._new_heads(base, pairs), 0
                 keys = all_key_bytes([*map(_KEY, pairs)])
-                # For each change within this block of the base: keep the pairs before it, skip the pair that it
+                # For each change within this section of the base: keep the pairs before it, skip the pair that it
                 # replaces, and add the change. The sentinel is above all keys, so `next` never runs out.
                 while keys and change[0] <= keys[-1]:
                     at = bisect_left(keys, change[0], start)
@@ -202,29 +203,29 @@ class Overlaid:
         return [with_deadline(new, base.deadlines.get(text, 0)) for text, _ in pairs]
 
     def _keep(self, base: BackupReader, pairs: list[Pair], heads: list[bytes]) -> None:
-        """Add unchanged pairs of the base to the block."""
+        """Add unchanged pairs of the base to the section."""
         self._pairs += pairs
         self.heads += heads
         if base.ttls_ms or base.deadlines:
             self.ttls_ms |= _of_pairs(base.ttls_ms, pairs)
             self.deadlines |= _of_pairs(base.deadlines, pairs)
 
-    def _put(self, key: bytes, record: bytes | None, ttl_ms: int) -> bool:
-        """Add a changed key to the block, or nothing for a deleted key. Returns whether the block is full."""
-        if record:
-            text, value = key_text(key), value_of(record)
+    def _put(self, key: bytes, stored: bytes | None, ttl_ms: int) -> bool:
+        """Add a changed key to the section, or nothing for a deleted key. Returns whether the section is full."""
+        if stored:
+            text, value = key_text(key), value_of(stored)
             self._pairs.append((text, value))
-            self.heads.append(record[: len(record) - len(value)])
+            self.heads.append(stored[: len(stored) - len(value)])
             if ttl_ms:
                 self.ttls_ms[text] = ttl_ms
-            if record[0] == IS_TIMED:
-                self.deadlines[text] = deadline_of(record)
+            if stored[0] == IS_TIMED:
+                self.deadlines[text] = deadline_of(stored)
             self.bytes += len(text.encode()) + len(value)
-            self._added_bytes += len(key) + len(record) + _CHANGE_OVERHEAD_BYTES
-        return self._added_bytes >= BLOCK_BYTES
+            self._added_bytes += len(key) + len(stored) + _CHANGE_OVERHEAD_BYTES
+        return self._added_bytes >= SECTION_BYTES
 
     def _flush(self) -> Iterator[list[Pair]]:
-        """Yield the block, without the keys that the sweeps have yet to remove, and begin the next block."""
+        """Yield the section, without the keys that the sweeps have yet to remove, and begin the next section."""
         pairs = self._pairs
         if sweeps := self._overlay.sweeps:
             rows = enumerate(zip(all_key_bytes([*map(_KEY, pairs)]), self.heads, strict=True))

@@ -1,15 +1,15 @@
 """Turns a target into an ordinary backup: a base, with the log's changes up to the end or up to a time.
 
-A *base* is a whole backup. The *log* has the later changes as *frames* in numbered *segments*, and a *part* is a file
-with one segment or several merged ones. A leader may merge and prune these files while we read them, so nothing counts
-as missing before a new listing shows the same.
+A *base* is a whole backup. The *log* has the later changes as *change sets* in numbered *segments*, and a *part* is a
+file with one segment or several merged ones. A leader may merge and prune these files while we read them, so nothing
+counts as missing before a new listing shows the same.
 
 1. `fetched` lists the bases and the end of the log.
 2. `_Replay` downloads the latest base that is early enough.
-3. `LogReader` reads the parts after that base, several at a time. A `Walk` decides which of their frames lead on from
-   the base, and a `ChangeOverlay` gathers the changes of those frames.
-4. A *takeover* is the frame in which the founders of a new cluster say what they have restored. If they have restored
-   another base, `_Replay` begins again with that one.
+3. `LogReader` reads the parts after that base, several at a time. A `Walk` decides which of their change sets lead on
+   from the base, and a `ChangeOverlay` gathers the changes of those change sets.
+4. A *takeover* is the change set in which the founders of a new cluster say what they have restored. If they have
+   restored another base, `_Replay` begins again with that one.
 5. The result is a `ReplayedBackup`, whose `read` merges the base and the changes. `replayed` also writes it to a file.
 """
 
@@ -350,11 +350,11 @@ class _Replay:
             nonlocal number
             for segment in segments_in(part.name, data):
                 if segment.number == number <= self._last:  # A merged part may have earlier and later segments too.
-                    for frame in segment.frames:
-                        if walk.takes(segment.cluster_id, frame):
-                            overlay.add(frame)
+                    for change_set in segment.change_sets:
+                        if walk.takes(segment.cluster_id, change_set):
+                            overlay.add(change_set)
                         elif walk.next_at is not None:
-                            return  # The frame is too late. `number` stays, because the segment is not finished.
+                            return  # The change set is too late. `number` stays, because the segment is not finished.
                     number += 1
                     self._on_progress(RestoreStage.FOLLOW, number - start, self._last + 1 - start)
 

@@ -226,16 +226,16 @@ def _in_backup_format(keys: Keyspace) -> Iterator[None]:
     left in place of its deadline. A store without deadlines and indexes also leaves out its wall time and its history,
     so that clusters below that level can restore it too. A restore drops both anyway.
     """
-    kept = keys.wall_ms, keys.history, keys.loaded_bytes, keys.records, keys.saves_pages, keys.level
-    keys.records, keys.saves_pages = keys.records.for_backup(keys.time_ms), False
+    kept = keys.wall_ms, keys.history, keys.loaded_bytes, keys.stored_values, keys.saves_pages, keys.level
+    keys.stored_values, keys.saves_pages = keys.stored_values.for_backup(keys.time_ms), False
     keys.level = min(keys.level, DEADLINES_LEVEL)
-    if keys.wall_ms and not (keys.records.timed_count or keys.indexes.of_table):
+    if keys.wall_ms and not (keys.stored_values.timed_count or keys.indexes.of_table):
         # The store's size is `loaded_bytes` plus the growth that its history has counted, which is now 0.
         keys.wall_ms, keys.history, keys.loaded_bytes = 0, History(keys.revision), keys.size
     try:
         yield
     finally:
-        keys.wall_ms, keys.history, keys.loaded_bytes, keys.records, keys.saves_pages, keys.level = kept
+        keys.wall_ms, keys.history, keys.loaded_bytes, keys.stored_values, keys.saves_pages, keys.level = kept
 
 
 def _load(instance: StateMachine, upload: Upload) -> StateMachine | str:

@@ -176,5 +176,5 @@ class RestorableStore(StagingMachine):
         assert self._draft is not None, "each upload has a draft"
         self._keep_counters()
         if (old := self._kv.keyspace).size >= LARGE_BYTES:
-            self.leftovers += old.records, old.indexes, old.history
+            self.leftovers += old.stored_values, old.indexes, old.history
         return self._draft.install(self._staging.building)

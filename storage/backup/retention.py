@@ -76,8 +76,12 @@ class Content:
     @classmethod
     def of(cls, segments: Iterable[Segment]) -> Content:
         """The content of a part with these segments."""
-        events = [frame for segment in segments for frame in segment.frames if frame.kind != "changes"]
-        restored = next((frame.base for frame in events if frame.kind == "takeover" and frame.parent), None)
+        events = [
+            change_set for segment in segments for change_set in segment.change_sets if change_set.kind != "changes"
+        ]
+        restored = next(
+            (change_set.base for change_set in events if change_set.kind == "takeover" and change_set.parent), None
+        )
         return cls(not events, restored)
 
 

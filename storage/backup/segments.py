@@ -1,8 +1,8 @@
 """The format of the log of changes at a backup target. This log is not Raft's.
 
-About once a second, the leader uploads a numbered *segment*. It has *frames*, each of which leads the store from one
-revision to a later one. A restore begins with a *base*, or whole backup, and applies the frames after it. Small
-segments are later merged, so an object of the log, called a *part*, has one of two names:
+About once a second, the leader uploads a numbered *segment*. It has *change sets*, each of which leads the store from
+one revision to a later one. A restore begins with a *base*, or whole backup, and applies the change sets after it.
+Small segments are later merged, so an object of the log, called a *part*, has one of two names:
 
     log/NUMBER              one segment. The name is the number alone, so only one writer can create it.
     log/LAST.from-FIRST     merged segments. Names sort by LAST, so a listing after a number has all later segments.
@@ -10,10 +10,10 @@ segments are later merged, so an object of the log, called a *part*, has one of 
 Both have the same content:
 
     QUORATE LOG 1\n                         the format and its version
-    blocks, each: length, CRC-32, payload   both numbers are big-endian, 4 bytes; the payload is one `Segment`
+    sections, each: length, CRC-32, payload   both numbers are big-endian, 4 bytes; the payload is one `Segment`
 
 Numbers begin at 1. Each segment contains its own number, so a reader notices if one is missing, repeated or moved.
-Each CRC covers only its own block, so `merge` can join blocks without changing them. `cover` and `route` choose the
+Each CRC covers only its own section, so `merge` can join sections without changing them. `cover` and `route` choose the
 parts to read, since a merged part and the parts within it exist side by side for a while.
 """
 
@@ -29,7 +29,7 @@ from attrs import frozen
 from storage.backup.file_format import FORGED, WHY_FORGED, BackupError
 from storage.backup.target import Entry
 from storage.kv.state.keyspace import PendingDelete
-from storage.kv.state.records import is_whole
+from storage.kv.state.stored_values import is_whole
 from transport.util.decoding import decoder
 
 FOLDER: Final = "log"
@@ -59,22 +59,22 @@ class Uncommitted(msgspec.Struct, array_like=True, frozen=True):
     term: int
 
 
-class Frame(msgspec.Struct, array_like=True, frozen=True, omit_defaults=True):
+class ChangeSet(msgspec.Struct, array_like=True, frozen=True, omit_defaults=True):
     """A step of the store from the revision `after` to `revision`. A restore takes all of it or nothing.
 
     at: in seconds since 1970, and no earlier than any of its changes.
-    changes: the last record of each key that changed, or None if the key was removed. A *record* is the value together
-        with its revisions, lease and deadline, and replaces the key's earlier record. So a frame fits on the state of
-        any revision in its range, and frames may overlap.
-    ttls_ms: the TTLs of the leases that these records name, by the lease's id.
+    changes: the last stored value of each key that changed, or None if the key was removed. A *stored value* is the
+        value together with its revisions, lease and deadline, and replaces the key's earlier stored value. So a change
+        set fits on the state of any revision in its range, and change sets may overlap.
+    ttls_ms: the TTLs of the leases that these stored values name, by the lease's id.
     sweeps: the large deletes that have begun at `revision`, but have not removed all their keys yet.
     time_ms: the time of Raft's log. The deadlines of claims on the items of queues are measured by that clock.
     kind: "changes" is the usual kind. A "break" is a gap whose changes are unknown, so only a base at or after
-        `revision` leads on. A "takeover" is the first frame of a new cluster. Its founders have restored revision
+        `revision` leads on. A "takeover" is the first change set of a new cluster. Its founders have restored revision
         `after` of the cluster `parent`, beginning with the backup `base`, and so got to `revision`. Without a parent,
         they began with an empty store.
     is_undated: the times of its changes were lost, so they may be much older than `at`.
-    since: the changes of an undated frame are no older than this; 0 if that is not known.
+    since: the changes of an undated change set are no older than this; 0 if that is not known.
     uncommitted: set if some of its revisions may never have been committed.
         Releases before 0.8.0 ignore this field, and restore the changes.
     """
@@ -95,14 +95,14 @@ class Frame(msgspec.Struct, array_like=True, frozen=True, omit_defaults=True):
 
 
 class Segment(msgspec.Struct, array_like=True, frozen=True):
-    """What one upload adds to the log. A segment without frames only keeps other writers from using its number."""
+    """What one upload adds to the log. A segment without change sets only keeps other writers from using its number."""
 
     number: int
     cluster_id: str
     term: int
     """The Raft term of the leader that wrote it. No leader continues a log that ends in a higher term than its own. So
     a survivor that ships uncommitted changes uses a term that its old cluster never reaches."""
-    frames: list[Frame]
+    change_sets: list[ChangeSet]
     awaits_base: int = 0
     """Tells the next leader that a gap still needs a base, namely one whose log goes on with segment `awaits_base` or
     a later one. It is 0 if no gap is open."""
@@ -175,21 +175,21 @@ def route(parts: Iterable[Part], first: int, last: int) -> tuple[list[Part], Log
 
 def segments_in(name: str, data: bytes) -> Iterator[Segment]:
     """The segments of an object. It is whole if this ends without LogError."""
-    return (segment for segment, _ in _blocks(name, data))
+    return (segment for segment, _ in _sections(name, data))
 
 
 def merge(objects: Sequence[tuple[str, bytes]]) -> tuple[str, bytes]:
     """The name and content of one object for these, which are in order and may overlap. Raises LogError."""
     first = _numbers(objects[0][0])[0]
-    blocks: list[memoryview] = []
+    sections: list[memoryview] = []
     for name, data in objects:
-        for segment, block in _blocks(name, data):
-            wanted = first + len(blocks)
+        for segment, section in _sections(name, data):
+            wanted = first + len(sections)
             if segment.number > wanted:
                 raise missing(wanted, segment.number - 1)
             if segment.number == wanted:
-                blocks.append(block)
-    return part_name(first, first + len(blocks) - 1), b"".join([MAGIC, *blocks])
+                sections.append(section)
+    return part_name(first, first + len(sections) - 1), b"".join([MAGIC, *sections])
 
 
 def missing(first: int, last: int) -> LogError:
@@ -203,8 +203,8 @@ def _numbers(name: str) -> range:
     return range(int(found[2] or found[1]), int(found[1]) + 1) if found else range(0)
 
 
-def _blocks(name: str, data: bytes) -> Iterator[tuple[Segment, memoryview]]:
-    """Each segment of an object, with its block as it is stored. Raises LogError."""
+def _sections(name: str, data: bytes) -> Iterator[tuple[Segment, memoryview]]:
+    """Each segment of an object, with its section as it is stored. Raises LogError."""
     if data == FORGED:  # An encrypted target returns these bytes for an object that fails authentication.
         raise LogError(f"{FOLDER}/{name} is damaged ({WHY_FORGED})")
     if re.match(rb"QUORATE LOG \d+\n", data) and not data.startswith(MAGIC):
@@ -214,7 +214,7 @@ def _blocks(name: str, data: bytes) -> Iterator[tuple[Segment, memoryview]]:
         if not data.startswith(MAGIC):
             raise ValueError("it does not begin as a segment does")
         for number in _numbers(name):
-            segment, end = _block_at(data, start)
+            segment, end = _section_at(data, start)
             if segment.number != number:
                 raise ValueError(f"it has segment {segment.number} in place of {number}")
             yield segment, view[start:end]
@@ -225,8 +225,8 @@ def _blocks(name: str, data: bytes) -> Iterator[tuple[Segment, memoryview]]:
         raise LogError(f"{FOLDER}/{name} is damaged ({error})") from None
 
 
-def _block_at(data: bytes, start: int) -> tuple[Segment, int]:
-    """A segment, and where its block ends. Raises ValueError."""
+def _section_at(data: bytes, start: int) -> tuple[Segment, int]:
+    """A segment, and where its section ends. Raises ValueError."""
     body = start + _PREFIX.size
     # If even the prefix is cut off, the length counts as 0, and the next test still fails.
     length, crc = _PREFIX.unpack_from(data, start) if body <= len(data) else (0, 0)
@@ -236,7 +236,7 @@ def _block_at(data: bytes, start: int) -> tuple[Segment, int]:
     if crc32(payload) != crc:
         raise ValueError("a block does not match its checksum")
     segment = _decode(payload)
-    for frame in segment.frames:
-        if not all(map(is_whole, filter(None, frame.changes.values()))):
+    for change_set in segment.change_sets:
+        if not all(map(is_whole, filter(None, change_set.changes.values()))):
             raise ValueError("a record is cut off")
     return segment, body + length

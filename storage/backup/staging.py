@@ -34,7 +34,7 @@ _GONE: Final = frozen_texts.RESTORE_GONE.format(IDLE_MS // 60_000)
 
 Count = Annotated[int, Meta(ge=0, le=1 << 46)]
 Revision = Annotated[int, Meta(ge=0, le=3 << 60)]
-"""The bound leaves room below the highest revision that a record can hold, 2**62 - 1."""
+"""The bound leaves room below the highest revision that a stored value can hold, 2**62 - 1."""
 Mode: TypeAlias = Literal["add", "overwrite", "replace"]
 Outcome: TypeAlias = str | int
 """A text says why a step is refused, and "" that it was taken. The key-value store answers two steps with a number:

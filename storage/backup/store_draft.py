@@ -1,6 +1,6 @@
 """The store as it will be after a restore, built part by part beside the store that clients go on using.
 
-The backup arrives in *parts*, which hold its keys in order. Each key has a *record*, which is its value with its
+The backup arrives in *parts*, which hold its keys in order. Each key has a *stored value*, which is its value with its
 revisions, lease and deadline. The draft follows from the parts and from the present store alone, however a server has
 divided the work. So a snapshot needs only the parts, which the draft gives back, and a server builds it again from
 them. The rules for each key are:
@@ -14,8 +14,9 @@ them. The rules for each key are:
    missing there. Otherwise the table would give out the same keys again.
 
 The draft has three maps. `_backup` has the parts so far, `_seen` is a copy of the store as of the last `catch_up`, and
-`_records` is the result. Copies of a map share their pages, so they are cheap. To *settle* a key is to work out its
-record in the result from the other two maps, by the rules above. A key is settled again after a client has changed it.
+`_stored_values` is the result. Copies of a map share their pages, so they are cheap. To *settle* a key is to work out
+its stored value in the result from the other two maps, by the rules above. A key is settled again after a client has
+changed it.
 
 The caller first calls `add` for each part. For the steps called `BuildUpload`, it then calls `survey` and
 `build_indexes`, and at the commit `install`. An index is defined by a key, its *definition*. After those steps, the
@@ -44,18 +45,18 @@ from storage.kv.state.history import History
 from storage.kv.state.indexes import INDEXES_MAX, RAW_INDEX_FOLDER, Indexes, steps_for, work_ahead
 from storage.kv.state.keyspace import Keyspace
 from storage.kv.state.leases import LEASE_BYTES, LEASED_KEY_BYTES, LEASES_MAX
-from storage.kv.state.record_map import RecordMap
-from storage.kv.state.records import (
+from storage.kv.state.restoring import restores_of
+from storage.kv.state.stored_values import (
     are_whole,
     deadline_of,
     deadlines_in,
     leases_in,
-    next_record,
+    next_stored,
     revision_of,
     value_of,
     with_deadline,
 )
-from storage.kv.state.restoring import restores_of
+from storage.kv.state.value_map import ValueMap
 from storage.levels import BUILD_LEVEL, DEADLINES_LEVEL, LEVEL, PIECES_LEVEL, SURVEY_LEVEL
 from transport import frozen_texts
 from transport.util.decoding import decoder
@@ -66,27 +67,27 @@ PART_KEYS_MAX: Final = 4_096
 _UNPACKED_BYTES_MAX: Final = 4 << 20
 
 
-class Records(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
-    """The content of a part: keys in order, their records, and the TTL of each lease that these name."""
+class PartContent(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
+    """The content of a part: keys in order, their stored values, and the TTL of each lease that these name."""
 
     keys: Annotated[list[Annotated[bytes, Meta(max_length=KEY_BYTES_MAX)]], Meta(max_length=PART_KEYS_MAX)] = []
-    records: list[bytes] = []
+    stored_values: list[bytes] = []
     ttls_ms: dict[int, Annotated[int, Meta(gt=0, le=TTL_MAX_S * 1000)]] = {}
 
 
-_decode_records = decoder(Records)
+_decode_content = decoder(PartContent)
 
 
-def encode_part(part: Records, level: int) -> bytes:
+def encode_part(part: PartContent, level: int) -> bytes:
     """A part for a cluster at this level."""
     return ZstdCompressor(1, write_checksum=True).compress(encode(part)) if level >= BUILD_LEVEL else encode(part)
 
 
-def _decode_part(data: bytes, level: int) -> Records:
+def _decode_part(data: bytes, level: int) -> PartContent:
     """Decode a part, which may be compressed from BUILD_LEVEL on. Raises ValueError and ZstdError."""
     if level >= BUILD_LEVEL and data.startswith(FRAME_HEADER) and 0 < frame_content_size(data) <= _UNPACKED_BYTES_MAX:
         data = decompress(data)
-    return _decode_records(data)
+    return _decode_content(data)
 
 
 class StoreDraft:
@@ -95,10 +96,10 @@ class StoreDraft:
     def __init__(self, store: Keyspace, plan: StorePlan) -> None:
         self._store, self._plan = store, plan
         self._replaces = plan.mode == "replace"
-        self._seen = store.records.copy()
+        self._seen = store.stored_values.copy()
         self.seen_revision = store.revision
         """The draft has the store's writes up to here."""
-        self._backup = RecordMap()
+        self._backup = ValueMap()
         self._parts: list[tuple[int, dict[int, int]]] = []
         """The number of keys in each part, and its TTLs."""
         self.part_bytes = 0
@@ -108,10 +109,10 @@ class StoreDraft:
         self._redefined: set[bytes] = set()
         """The definitions of indexes that may have changed since the first `BuildUpload`."""
         self._last_key = b""
-        self._records = store.records.copy() if store.records and not self._replaces else self._backup
+        self._stored_values = store.stored_values.copy() if store.stored_values and not self._replaces else self._backup
         """The result. It is the same map as the backup until they differ, which in a new cluster they never do."""
         self.size = 0 if self._replaces else store.size
-        """The bytes of the result's keys and records."""
+        """The bytes of the result's keys and stored values."""
         self._unvisited = iter([*store.leases.of_key] if self._replaces else ())
         """The leased keys of the store that are yet to be copied. Only the mode "replace" needs that, because its
         result begins empty."""
@@ -144,14 +145,14 @@ class StoreDraft:
         leases = LEASE_BYTES * len(self._ttls_ms) + self._leased_key_bytes
         # The memory budget counts leases and long names only from PIECES_LEVEL on.
         unpacked = leases + self._indexes.long_name_bytes() if self._store.level >= PIECES_LEVEL else 0
-        return self._records.memory() + self._indexes.memory() + unpacked
+        return self._stored_values.memory() + self._indexes.memory() + unpacked
 
     def parts(self, level: int) -> Iterator[bytes]:
         """The parts as of now, for a snapshot. Each is encoded only when it is taken."""
         # All parts share one iterator over the backup's pairs, from which each takes as many as it had.
         pairs = self._backup.freeze()
         contents = ((dict(islice(pairs, count)), ttls_ms) for count, ttls_ms in [*self._parts])
-        return (encode_part(Records([*some], [*some.values()], ttls_ms), level) for some, ttls_ms in contents)
+        return (encode_part(PartContent([*some], [*some.values()], ttls_ms), level) for some, ttls_ms in contents)
 
     def add(self, data: bytes, level: int = LEVEL) -> str:
         """Take the next part at the cluster's level; returns why it is refused, or ""."""
@@ -171,20 +172,20 @@ class StoreDraft:
         self._ttls_ms |= part.ttls_ms
         self._lease_ids |= leased
         self._leased_key_bytes += LEASED_KEY_BYTES * len(leased) + sum(map(len, leased))
-        if self._backup is not self._records:
-            self._backup.update(keys, part.records)
+        if self._backup is not self._stored_values:
+            self._backup.update(keys, part.stored_values)
         # The whole part is written to the result as rule 1 says, which is quick. Only the keys that may be exceptions
         # are settled one by one. Those are the backup's leased keys, and some keys that the store has too: its leased
         # keys, those of a backup without revisions, which all have `first_revision`, and the counters.
-        self.size += self._records.update(keys, part.records)
+        self.size += self._stored_values.update(keys, part.stored_values)
         for key in leased:
             self._settle(key)
         if self._seen:
             held, first_revision = self._store.leases.of_key, self._plan.first_revision
-            for key, record in zip(keys, part.records, strict=True):
+            for key, stored in zip(keys, part.stored_values, strict=True):
                 if self._seen.get(key):
                     self._count(key, 1)
-                    if key in held or revision_of(record) == first_revision or self._is_kept_counter(key):
+                    if key in held or revision_of(stored) == first_revision or self._is_kept_counter(key):
                         self._settle(key)
         return ""
 
@@ -208,7 +209,7 @@ class StoreDraft:
         """Take in what clients have written since the last call."""
         if self.seen_revision == self._store.revision:
             return
-        before, self._seen, self.seen_revision = self._seen, self._store.records.copy(), self._store.revision
+        before, self._seen, self.seen_revision = self._seen, self._store.stored_values.copy(), self._store.revision
         for key in self._seen.changed_since(before):
             if self._backup.get(key):
                 self._count(key, bool(self._seen.get(key)) - bool(before.get(key)))
@@ -218,15 +219,15 @@ class StoreDraft:
         """Begin the indexes of up to `most` definitions from the key `start` on. Call this after the last part.
 
         Returns how often `build_indexes` is needed for them, and the key with which to continue, or None at the end.
-        Both are replicated, so they follow from the records and not from the work that this server has done.
+        Both are replicated, so they follow from the stored values and not from the work that this server has done.
         """
         self._settle_all()
         self._indexes.level = level
         # One key more is fetched, to see whether any follow. `min` is needed because `most` may be `maxsize` itself.
-        keys = self._records.keys_with(RAW_INDEX_FOLDER, start, min(most + 1, maxsize))
+        keys = self._stored_values.keys_with(RAW_INDEX_FOLDER, start, min(most + 1, maxsize))
         following = keys.pop() if len(keys) > most else None
-        self._indexes.begin_all(self._records, keys)
-        rows, work = work_ahead(self._records, keys, level)
+        self._indexes.begin_all(self._stored_values, keys)
+        rows, work = work_ahead(self._stored_values, keys, level)
         if following is not None:
             return steps_for(work), following
         # The last survey adds steps for the result's bytes, because large rows take longer to read. But if it is also
@@ -238,16 +239,16 @@ class StoreDraft:
         self._settle_all()
         # `sent` is 0 exactly if the steps began below SURVEY_LEVEL.
         self._indexes.level = SURVEY_LEVEL if building.sent else BUILD_LEVEL
-        keys = self._records.keys_with(RAW_INDEX_FOLDER)
+        keys = self._stored_values.keys_with(RAW_INDEX_FOLDER)
         self._redefined.update(key for key in keys if not self._was_defined(key, building.revision))
         for first in range(0, len(keys), INDEXES_MAX):
-            self._indexes.begin_all(self._records, keys[first : first + INDEXES_MAX])
+            self._indexes.begin_all(self._stored_values, keys[first : first + INDEXES_MAX])
             while self._indexes.building:
                 self.build_indexes()
 
     def build_indexes(self) -> None:
         """Do the work of one `BuildUpload` on the indexes that have begun."""
-        self._indexes.step_ahead(self._records)
+        self._indexes.step_ahead(self._stored_values)
 
     def install(self, building: Building | None = None) -> str | int:
         """Make the draft the store; returns why that is refused, or how many keys were deleted."""
@@ -256,7 +257,7 @@ class StoreDraft:
         if why := self._refusal(leases):
             return why
         # The deleted keys are those that are in the store or in the backup, but not in the result.
-        deleted = len(store.records) + len(self._backup) - self._shared - len(self._records)
+        deleted = len(store.stored_values) + len(self._backup) - self._shared - len(self._stored_values)
         # The shipper uploads changes from the history to the backup target. It has to learn that no history will
         # describe the coming change.
         store.history.end()
@@ -268,11 +269,11 @@ class StoreDraft:
         # definitions those steps have covered. Otherwise all indexes begin anew, and are built after the commit.
         if building and building.is_complete:
             is_due = partial(self._was_defined, revision=building.revision)
-            self._indexes.finish_ahead(self._records, self._redefined, is_due)
-            indexes = self._indexes.at_level(self._records, store.indexes.level)
+            self._indexes.finish_ahead(self._stored_values, self._redefined, is_due)
+            indexes = self._indexes.at_level(self._stored_values, store.indexes.level)
         else:
-            indexes = Indexes.found_in(self._records, store.indexes.level)
-        store.records, store.indexes, store.loaded_bytes = self._records, indexes, self.size
+            indexes = Indexes.found_in(self._stored_values, store.indexes.level)
+        store.stored_values, store.indexes, store.loaded_bytes = self._stored_values, indexes, self.size
         store.resume_claims()  # A backup has the time left of each claim on a job, which becomes a deadline again.
         store.history = History(retention=store.history.retention)
         store.revision = self._plan.last_revision
@@ -302,15 +303,15 @@ class StoreDraft:
             return frozen_texts.TOO_MANY_LEASES_TOGETHER.format(LEASES_MAX)
         return ""
 
-    def _check(self, part: Records, level: int) -> dict[bytes, int]:
+    def _check(self, part: PartContent, level: int) -> dict[bytes, int]:
         """Check a part, and return the lease id of each leased key. Raises ValueError for what no store may hold."""
-        if not (all(map(lt, [self._last_key, *part.keys], part.keys)) and are_whole(part.records)):
+        if not (all(map(lt, [self._last_key, *part.keys], part.keys)) and are_whole(part.stored_values)):
             raise ValueError("the keys are out of order, or a record is cut off")
-        if level < DEADLINES_LEVEL and deadlines_in(part.records):
+        if level < DEADLINES_LEVEL and deadlines_in(part.stored_values):
             raise ValueError("a server of an earlier release does not know such a record")
-        if max(map(revision_of, part.records), default=0) > self._plan.last_revision:
+        if max(map(revision_of, part.stored_values), default=0) > self._plan.last_revision:
             raise ValueError("a revision lies in the future")
-        leased = leases_in(part.keys, part.records)
+        leased = leases_in(part.keys, part.stored_values)
         if not part.ttls_ms.keys() >= {*leased.values()}:
             raise ValueError("a lease has no TTL")
         return leased
@@ -327,36 +328,37 @@ class StoreDraft:
             self._settle(key)
 
     def _settle(self, key: bytes) -> None:
-        """Work out one key's record in the result, by the rules at the top of this module."""
-        # `now` is the store's record, `wanted` is the backup's, and `is_held` says that the store's key has a lease.
+        """Work out one key's stored value in the result, by the rules at the top of this module."""
+        # `now` is the store's stored value, `wanted` is the backup's, and `is_held` says that the store's key has a
+        # lease.
         now, wanted, is_held = self._seen.get(key), self._backup.get(key), key in self._store.leases.of_key
-        record = now if is_held or not self._replaces else None  # rule 3
+        stored = now if is_held or not self._replaces else None  # rule 3
         self._detached.discard(key)
         if RAW_INDEX_FOLDER in key:
             self._redefined.add(key)
         if lease := self._lease_ids.get(key):  # rule 2
-            if record:
+            if stored:
                 self._attached[lease].pop(key, None)
             else:
-                record, self._attached[lease][key] = wanted, None
+                stored, self._attached[lease][key] = wanted, None
         elif now and self._is_kept_counter(key) and is_ahead(value_of(now), wanted and value_of(wanted)):
-            record = now  # rule 5
+            stored = now  # rule 5
         elif wanted:  # rule 1
-            record = wanted
+            stored = wanted
             if is_held:
                 self._detached.add(key)
             if now and revision_of(wanted) == self._plan.first_revision:
                 # The backup is of an early release and has no revisions, so this counts as a put on the store's key,
-                # which raises its version. In the mode "replace", a key that is equal already keeps its record.
+                # which raises its version. In the mode "replace", a key that is equal already keeps its stored value.
                 is_spared = self._replaces and not is_held and value_of(now) == value_of(wanted)
                 is_spared = is_spared and deadline_of(now) == deadline_of(wanted)
-                record = now if is_spared else next_record(now, revision_of(wanted), value_of(wanted), wide=True)
-                record = with_deadline(record, deadline_of(wanted))
-        if self._records is self._backup:
-            if record == wanted:
+                stored = now if is_spared else next_stored(now, revision_of(wanted), value_of(wanted), wide=True)
+                stored = with_deadline(stored, deadline_of(wanted))
+        if self._stored_values is self._backup:
+            if stored == wanted:
                 return
             # This is the first key in which the result differs from the backup, so they need a map each from now on.
-            self._backup = self._records.copy()
-        before = self._records.put(key, record) if record else self._records.delete(key)
-        self._indexes.note_row(key, before, record)
-        self.size += (len(key) + len(record) if record else 0) - (len(key) + len(before) if before else 0)
+            self._backup = self._stored_values.copy()
+        before = self._stored_values.put(key, stored) if stored else self._stored_values.delete(key)
+        self._indexes.note_row(key, before, stored)
+        self.size += (len(key) + len(stored) if stored else 0) - (len(key) + len(before) if before else 0)

@@ -1,13 +1,13 @@
 """Goes through all that a target knows of a span of time: the state at its start, and each change from there on.
 
-A target holds *bases*, which are whole backups, and a log of numbered *segments*. These have *frames*, each of which
-leads from one revision to a later one. A restore needs only the final state, so it begins with the last base and skips
-what came before. A timeline shows every frame instead, for example to find the rows that were deleted.
+A target holds *bases*, which are whole backups, and a log of numbered *segments*. These have *change sets*, each of
+which leads from one revision to a later one. A restore needs only the final state, so it begins with the last base and
+skips what came before. A timeline shows every change set instead, for example to find the rows that were deleted.
 
-`Timeline.run` first gives its `Observer` the state at the start, and then each frame. A `Walk` decides which frames
-lead on from the present state, and its `moment` is the time of that state. Where the log does not lead on, the timeline
-notes a `Gap`, and goes on from the first state that is known after it. That is either the next base, or the state that
-the founders of a new cluster have restored, which their *takeover* frame names.
+`Timeline.run` first gives its `Observer` the state at the start, and then each change set. A `Walk` decides which
+change sets lead on from the present state, and its `moment` is the time of that state. Where the log does not lead on,
+the timeline notes a `Gap`, and goes on from the first state that is known after it. That is either the next base, or
+the state that the founders of a new cluster have restored, which their *takeover* change set names.
 """
 
 from collections.abc import AsyncGenerator
@@ -20,7 +20,7 @@ from storage.backup.chain import NOTHING, Walk, bases_until, first_number, tail_
 from storage.backup.file_format import BackupError, BackupReader, Head
 from storage.backup.overlay import Overlaid
 from storage.backup.replay import SAME_MOMENT_S, BrokenLogError, LogReader, ReplayedBackup, Scratch, fetched
-from storage.backup.segments import Frame, LogError, Segment, segments_in
+from storage.backup.segments import ChangeSet, LogError, Segment, segments_in
 from storage.backup.target import Target
 from storage.kv.messages.keys import ALL_KEYS, Span
 from transport.version import __version__
@@ -40,8 +40,9 @@ class Observer(Protocol):
     async def load(self, state: BackupReader | Overlaid) -> None:
         """Take the first state, or the one after a gap."""
 
-    def apply(self, frame: Frame, repeated: list[Span]) -> None:
-        """Take the next frame. repeated: the ranges of keys in which it may repeat removals of an earlier frame."""
+    def apply(self, change_set: ChangeSet, repeated: list[Span]) -> None:
+        """Take the next change set. repeated: the ranges of keys in which it may repeat removals of an earlier change
+        set."""
 
 
 class Gap(NamedTuple):
@@ -71,7 +72,7 @@ class Timeline:
         """The bases that may still lead across a gap, the earliest first."""
         self._walk = Walk(None, NOTHING)
         self._number = self._taken = self._last = 0
-        """The segment to read next, the last one with a frame that was taken, and the log's last."""
+        """The segment to read next, the last one with a change set that was taken, and the log's last."""
         self._damage = ""
         """Why the last `_follow` could not read the log to its end; "" if it could."""
         self._takeover: Segment | None = None
@@ -87,7 +88,7 @@ class Timeline:
         # Damage is an error only if no base leads past it, and the walk has not reached the wanted time.
         if self._damage and self._until > walk.moment + SAME_MOMENT_S:
             raise BrokenLogError(f"at {self._target}, {self._damage}", self._number, walk.moment)
-        if walk.broken_at is not None:  # The log has later frames, but they do not lead on from the last state.
+        if walk.broken_at is not None:  # The log has later change sets, but they do not lead on from the last state.
             self.gaps.append(Gap(walk.moment, None, "the log has a gap"))
         return Head(walk.revision, walk.cluster_id, walk.moment, __version__)
 
@@ -120,16 +121,18 @@ class Timeline:
         self._walk.extend(self._until)
 
     async def _follow(self) -> None:
-        """Take frames as far as the log leads."""
+        """Take change sets as far as the log leads."""
         self._damage, self._takeover = "", None
         try:
             async with aclosing(self._segments()) as segments:
                 async for segment in segments:
-                    if not all(self._step(segment, frame) for frame in segment.frames):
+                    if not all(self._step(segment, change_set) for change_set in segment.change_sets):
                         break
         except LogError as error:
             self._damage = str(error)
-        if not self._walk.cluster_id:  # The walk began without a base, and no frame has led on from the empty store.
+        if (
+            not self._walk.cluster_id
+        ):  # The walk began without a base, and no change set has led on from the empty store.
             raise self._too_early()
 
     async def _segments(self) -> AsyncGenerator[Segment]:
@@ -141,28 +144,31 @@ class Timeline:
                         yield segment
                         self._number += 1
 
-    def _step(self, segment: Segment, frame: Frame) -> bool:
-        """Apply a frame if it leads on from the walk's state. Returns False if it is later than the wanted time."""
+    def _step(self, segment: Segment, change_set: ChangeSet) -> bool:
+        """Apply a change set if it leads on from the walk's state. Returns False if it is later than the wanted
+        time."""
         walk = self._walk
-        # A frame that overlaps the state may repeat any removal. Otherwise it repeats only those of the large deletes
-        # in progress, which an earlier step may have reported.
-        repeated = [ALL_KEYS] if frame.after < walk.revision else [(delete.start, delete.end) for delete in walk.sweeps]
-        start = max(walk.moment, frame.since)
-        if is_taken := walk.takes(segment.cluster_id, frame):
-            self._observer.apply(frame, repeated)
+        # A change set that overlaps the state may repeat any removal. Otherwise it repeats only those of the large
+        # deletes in progress, which an earlier step may have reported.
+        repeated = (
+            [ALL_KEYS] if change_set.after < walk.revision else [(delete.start, delete.end) for delete in walk.sweeps]
+        )
+        start = max(walk.moment, change_set.since)
+        if is_taken := walk.takes(segment.cluster_id, change_set):
+            self._observer.apply(change_set, repeated)
             self._taken = segment.number
-        # An undated frame has lost the times of its changes, so all the time from `start` to its date counts as a gap.
-        # That also holds for a frame that is dated too late, if some of its changes may be early enough.
+        # An undated change set has lost the times of its changes, so all the time from `start` to its date counts as a
+        # gap. That also holds for a change set that is dated too late, if some of its changes may be early enough.
         is_in_span = is_taken or (walk.next_at is not None and walk.is_next_undated)
-        if frame.is_undated and frame.at > start and walk.broken_at is None and is_in_span:
-            self._add_gap(start, frame.at, "they were shipped late, without their timestamps")
+        if change_set.is_undated and change_set.at > start and walk.broken_at is None and is_in_span:
+            self._add_gap(start, change_set.at, "they were shipped late, without their timestamps")
         if walk.next_at is not None:
             return False
         # `other_base` is set while the walk is stuck behind a takeover that has restored another state. The first such
         # takeover is remembered for `_cross_gap`, unless the timeline has crossed to it already.
         if walk.other_base is None:
             self._takeover = None
-        elif frame.kind == "takeover" and segment.number > self._taken:
+        elif change_set.kind == "takeover" and segment.number > self._taken:
             self._takeover = self._takeover or segment
         return True
 
@@ -182,7 +188,7 @@ class Timeline:
     async def _cross_to_takeover(self, takeover: Segment) -> bool:
         """Go on from the state that a takeover's founders began with. Returns False if that cannot be restored."""
         try:
-            async with fetched(self._target, self._scratch, takeover.frames[0].at, self._last_shipped) as found:
+            async with fetched(self._target, self._scratch, takeover.change_sets[0].at, self._last_shipped) as found:
                 if found.head.cluster_id != takeover.cluster_id:
                     return False
                 self._note_gap(found.head)
@@ -194,7 +200,7 @@ class Timeline:
 
     async def _cross_to_base(self, base: Backup) -> bool:
         """Go on from a base. Returns False if it is too late, or if the walk has already passed it."""
-        if 0 < base.log_from <= self._taken:  # The walk has taken a frame from the segments after this base.
+        if 0 < base.log_from <= self._taken:  # The walk has taken a change set from the segments after this base.
             return False
         with self._scratch() as file:
             async with self._target.transfer_of(base.entry.size):

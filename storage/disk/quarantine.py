@@ -96,11 +96,11 @@ def _copy(files: list[Path], folder: Path) -> None:
     try:
         for file in files:
             with file.open("rb") as source, (draft / file.name).open("wb") as copy:
-                while block := source.read(16 << 20):
+                while piece := source.read(16 << 20):
                     if time.monotonic() > deadline:
                         raise TimeoutError(f"the copy takes more than {COPY_MAX_S:g} s")
-                    copy.write(block)
-                    # Each block is synced, because one long sync at the end could not be stopped at the deadline.
+                    copy.write(piece)
+                    # Each piece is synced, because one long sync at the end could not be stopped at the deadline.
                     copy.flush()
                     full_sync(copy.fileno())
         sync(draft)

@@ -34,7 +34,7 @@ from storage.disk.raft_messages import HardState, RaftLoaded, RaftWrite, Snapsho
 from storage.disk.snapshot_store import SnapshotSet, SnapshotStore
 from storage.disk.snapshot_table import SCHEMA as SNAPSHOT_SCHEMA
 from storage.disk.snapshot_table import SnapshotRow, StagedChunks
-from storage.disk.sqlite_file import Commit, FreeSpace, SqliteFile, errors_of, record_checksum
+from storage.disk.sqlite_file import Commit, FreeSpace, SqliteFile, errors_of, row_checksum
 from storage.errors import CorruptFile, InvalidWriteError
 from storage.levels import LEVEL
 
@@ -146,7 +146,7 @@ def put_state(connection: sqlite3.Connection, state: JournalState) -> None:
     row = astuple(state)
     connection.execute(
         "INSERT OR REPLACE INTO state VALUES (1, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
-        (*row, record_checksum(*row)),
+        (*row, row_checksum(*row)),
     )
 
 
@@ -159,7 +159,7 @@ def read_state(connection: sqlite3.Connection, path: Path) -> JournalState:
     if len(rows) != 1:
         raise CorruptFile(path, "the row with the hard state (term and vote) is missing")
     (row,) = rows
-    if record_checksum(*row[:-1]) != row[-1]:
+    if row_checksum(*row[:-1]) != row[-1]:
         raise CorruptFile(path, "the row with the hard state (term and vote) does not match its checksum")
     return JournalState(*row[:-1])
 

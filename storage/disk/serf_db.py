@@ -17,7 +17,7 @@ import msgspec
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from storage.disk.sqlite_file import Commit, FreeSpace, SqliteFile, errors_of, record_checksum
+from storage.disk.sqlite_file import Commit, FreeSpace, SqliteFile, errors_of, row_checksum
 from storage.errors import CorruptFile
 from transport.util.decoding import decoder
 from transport.wire import message
@@ -246,7 +246,7 @@ class SerfDb:
         if len(rows) != 1:
             raise CorruptFile(self._path, "the row with the identity of the server is missing")
         _, *fields, crc = rows[0]
-        if record_checksum(*fields) != crc:
+        if row_checksum(*fields) != crc:
             raise CorruptFile(self._path, "the row with the identity of the server does not match its checksum")
         # These are `left`, `tags` and `given_tags`, which SQLite holds as a number and two blobs.
         fields[6:9] = bool(fields[6]), self._tags(fields[7]), self._tags(fields[8])
@@ -255,7 +255,7 @@ class SerfDb:
     def _read_members(self) -> list[KnownMember]:
         members = []
         for *fields, crc in self._file.connection.execute("SELECT * FROM members ORDER BY id").fetchall():
-            if record_checksum(*fields) != crc:
+            if row_checksum(*fields) != crc:
                 raise CorruptFile(self._path, f"the row of member {fields[1]!r} does not match its checksum")
             fields[-1] = self._tags(fields[-1])
             members.append(KnownMember(*fields))
@@ -273,10 +273,10 @@ def _put_self(connection: sqlite3.Connection, me: SerfState) -> None:
     fields = (*first, _encode(me.tags), _encode(me.given_tags), me.event_clock, me.query_clock, me.app)
     connection.execute(
         "INSERT OR REPLACE INTO self VALUES (1, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
-        (*fields, record_checksum(*fields)),
+        (*fields, row_checksum(*fields)),
     )
 
 
 def _member_row(member: KnownMember) -> tuple[str | int | bytes, ...]:
     fields = (member.id, member.name, member.address, member.status, member.incarnation, _encode(member.tags))
-    return (*fields, record_checksum(*fields))
+    return (*fields, row_checksum(*fields))

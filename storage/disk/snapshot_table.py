@@ -5,9 +5,9 @@
     arriving   one row that says how much of a leader's snapshot has arrived, so that a restart can resume the transfer
 
 Every snapshot gets a new number, its *series*, so the chunks of an unfinished snapshot never mix with those in force. A
-chunk's id, called its `place` below, is (series << 20) + its number. So each snapshot is one range of ids, and putting
-it in force changes only the row in `snapshot`. The chunks of a series that the caller no longer needs are *garbage*.
-They are deleted a few at a time, because deleting a large snapshot at once would block the server.
+chunk's id, called its `chunk_id` below, is (series << 20) + its number. So each snapshot is one range of ids, and
+putting it in force changes only the row in `snapshot`. The chunks of a series that the caller no longer needs are
+*garbage*. They are deleted a few at a time, because deleting a large snapshot at once would block the server.
 """
 
 import sqlite3
@@ -18,7 +18,7 @@ from pathlib import Path
 from msgspec import Struct
 from msgspec.structs import astuple
 
-from storage.disk.sqlite_file import data_checksum, record_checksum
+from storage.disk.sqlite_file import data_checksum, row_checksum
 from storage.errors import CorruptFile, InvalidWriteError
 
 SCHEMA = (
@@ -90,7 +90,7 @@ class SnapshotTable:
         ).fetchone()
         if found is None:
             return None
-        if record_checksum(*found[:-1]) != found[-1]:
+        if row_checksum(*found[:-1]) != found[-1]:
             raise CorruptFile(self._path, "the description of the snapshot does not match its checksum")
         return SnapshotRow(*found[:-1])
 
@@ -98,11 +98,11 @@ class SnapshotTable:
         """Keep one chunk of a series."""
         if number >= CHUNKS_MAX:
             raise InvalidWriteError(f"a snapshot has at most {CHUNKS_MAX} chunks")
-        place = (series << _SERIES_SHIFT) + number
+        chunk_id = (series << _SERIES_SHIFT) + number
         # The checksum covers the id, so that a chunk in the wrong place counts as damaged. The 0 stands where a log
         # entry has its term.
         self._connection.execute(
-            "INSERT INTO chunks (id, crc, data) VALUES (?, ?, ?)", (place, data_checksum(place, 0, chunk), chunk)
+            "INSERT INTO chunks (id, crc, data) VALUES (?, ?, ?)", (chunk_id, data_checksum(chunk_id, 0, chunk), chunk)
         )
 
     def put_in_force(self, row: SnapshotRow) -> None:
@@ -111,7 +111,7 @@ class SnapshotTable:
         self._connection.execute(
             "INSERT OR REPLACE INTO snapshot (one, series, idx, term, configuration, chunks, size, crc) "
             "VALUES (1, ?, ?, ?, ?, ?, ?, ?)",
-            (*fields, record_checksum(*fields)),
+            (*fields, row_checksum(*fields)),
         )
 
     def put_arriving(self, staging: StagedChunks) -> None:
@@ -125,7 +125,7 @@ class SnapshotTable:
         self._connection.execute(
             "INSERT OR REPLACE INTO arriving (one, series, leader, idx, term, chunks, arrived, size, crc)"
             " VALUES (1, ?, ?, ?, ?, ?, ?, ?, ?)",
-            (*fields, record_checksum(*fields)),
+            (*fields, row_checksum(*fields)),
         )
 
     def arriving(self) -> StagedChunks:
@@ -135,7 +135,7 @@ class SnapshotTable:
         ).fetchone()
         if found is None:
             return StagedChunks()
-        if record_checksum(*found[:-1]) != found[-1]:
+        if row_checksum(*found[:-1]) != found[-1]:
             raise CorruptFile(self._path, "the description of the arriving snapshot does not match its checksum")
         series, *source, chunks, size, _ = found
         low = series << _SERIES_SHIFT
@@ -168,20 +168,20 @@ class SnapshotTable:
     def _garbage_series(self, kept: set[int]) -> int | None:
         """The lowest series that has chunks and is not in `kept`, or None."""
         # This jumps from one series to the next with a look-up in the index, so it never walks through the chunks.
-        place = 0
+        chunk_id = 0
         while True:
-            row = self._connection.execute("SELECT min(id) FROM chunks WHERE id >= ?", (place,)).fetchone()
+            row = self._connection.execute("SELECT min(id) FROM chunks WHERE id >= ?", (chunk_id,)).fetchone()
             if row[0] is None:
                 return None
             series = int(row[0]) >> _SERIES_SHIFT
             if series not in kept:
                 return series
-            place = (series + 1) << _SERIES_SHIFT
+            chunk_id = (series + 1) << _SERIES_SHIFT
 
     def read(self, row: SnapshotRow, number: int) -> bytes:
         """One chunk of a snapshot. Raises CorruptFile at an error."""
-        place = (row.series << _SERIES_SHIFT) + number
-        found = self._connection.execute("SELECT id, crc, data FROM chunks WHERE id = ?", (place,)).fetchone()
+        chunk_id = (row.series << _SERIES_SHIFT) + number
+        found = self._connection.execute("SELECT id, crc, data FROM chunks WHERE id = ?", (chunk_id,)).fetchone()
         if found is None:
             raise CorruptFile(self._path, f"chunk {number} of the snapshot at {row.index} is missing")
         chunk, error = _checked(row, number, found)
@@ -210,7 +210,7 @@ class SnapshotTable:
 
 def _checked(row: SnapshotRow, number: int, found: tuple[int, int, object]) -> tuple[bytes, str]:
     """The bytes of a chunk, and its error ("" for none)."""
-    place, crc, data = found
-    if not isinstance(data, bytes) or data_checksum(place, 0, data) != crc:
+    chunk_id, crc, data = found
+    if not isinstance(data, bytes) or data_checksum(chunk_id, 0, data) != crc:
         return b"", f"chunk {number} of the snapshot at {row.index} does not match its checksum"
     return data, ""

@@ -64,7 +64,7 @@ _MARK_AT = 72
 Checksum = tuple[int, int]
 
 
-class _Frame(Struct, frozen=True):
+class _WalFrame(Struct, frozen=True):
     page: int
     salts: tuple[int, int]
     is_commit: bool
@@ -153,14 +153,14 @@ class _Wal:
         self.generations: list[int] = []
         """The generations that whole transactions have written; known once the frames were read."""
 
-    def frame(self, number: int) -> _Frame:
+    def frame(self, number: int) -> _WalFrame:
         """A frame by its number, from 0."""
         at = _HEADER.size + number * self._step
         page, size_after_commit, salt1, salt2, sum1, sum2 = _FRAME_HEADER.unpack_from(self._content, at)
         # The checksum covers the first two fields of the header, and the page.
         summed = self._content[at : at + 8] + self._content[at + _FRAME_HEADER.size : at + self._step]
         words = struct.unpack(f"{self._order}{len(summed) // 4}I", summed)
-        return _Frame(page, (salt1, salt2), size_after_commit != 0, (sum1, sum2), words)
+        return _WalFrame(page, (salt1, salt2), size_after_commit != 0, (sum1, sum2), words)
 
     def first_damaged_frame(self) -> int | None:
         """The first damaged frame, counted from 1. None if there is none, or if a crash can explain the damage."""
@@ -226,7 +226,7 @@ def _sum(words: tuple[int, ...], seed: Checksum) -> Checksum:
 
 _FIRST_BYTES = 100
 """The size of a database's header."""
-LONG_LOG_FRAMES = 450
+LONG_WAL_FRAMES = 450
 """A checkpoint is due at this many frames. Writes wait for it, so it should be short. One of 500 frames took 1.5 ms,
 and one of 1000 frames 2.4 ms (3.5 and 5 ms with large entries), while the throughput was the same."""
 _PAGE_SIZE, _SALTS = slice(8, 12), slice(16, 24)
@@ -234,7 +234,7 @@ _PAGE_SIZE, _SALTS = slice(8, 12), slice(16, 24)
 _FRAME_SALTS_AT = _SALTS_BYTES = 8
 """Where a frame's header has the two salts, and how long they are together."""
 
-Place = tuple[int, int]
+FileId = tuple[int, int]
 """The device and the inode of a file."""
 
 
@@ -257,19 +257,19 @@ class FilePair:
             raise _gone(path) from error
         except OSError as error:
             raise _unusable(path, error) from error
-        self._file_place = _place(self._file)
+        self._file_id = _id_of(self._file)
         self._folder = str(path.parent)
         self._folder_state: tuple[int, int, int] | None = None
         """The `_state_of` the folder when both names were last found in place."""
         self._log = self._note = -1
         """The descriptors of the log and of the note, or -1."""
-        self._log_place: Place = (0, 0)
+        self._log_id: FileId = (0, 0)
         self._log_header = b""
         """The log's header after its first transaction. It must stay so until the log is folded into the file."""
         self._salts: bytes | None = None
         """The salts of the present log. Unknown salts are None, because a read past the log's end gives b""."""
         self._long_at = 0
-        """Where in the log the frame with the number LONG_LOG_FRAMES has its salts."""
+        """Where in the log the frame with the number LONG_WAL_FRAMES has its salts."""
         self._folded = self._latest = 0
         """The generation in the database at the last check, and the latest one, which may still be only in the log."""
         self._first_bytes = b""
@@ -344,7 +344,7 @@ class FilePair:
             self._log = os.open(self._log_path, os.O_RDWR)
         except OSError as error:
             raise _unusable(self._log_path, error) from error
-        self._log_place = _place(self._log)
+        self._log_id = _id_of(self._log)
 
     def began(self, generation: int) -> None:
         """Record a generation whose first transaction is on the disk."""
@@ -352,7 +352,7 @@ class FilePair:
         self._log_header = header = os.pread(self._log, HEADER_BYTES, 0)
         frame_bytes = _FRAME_HEADER.size + int.from_bytes(header[_PAGE_SIZE])
         self._salts = header[_SALTS] or None
-        self._long_at = HEADER_BYTES + (LONG_LOG_FRAMES - 1) * frame_bytes + _FRAME_SALTS_AT
+        self._long_at = HEADER_BYTES + (LONG_WAL_FRAMES - 1) * frame_bytes + _FRAME_SALTS_AT
         try:
             if self._note < 0:
                 self._note = os.open(self._note_path, os.O_WRONLY | os.O_CREAT, 0o600)
@@ -370,7 +370,7 @@ class FilePair:
             ) from error
 
     def has_long_log(self) -> bool:
-        """After a commit: whether the log has `LONG_LOG_FRAMES` frames.
+        """After a commit: whether the log has `LONG_WAL_FRAMES` frames.
 
         The file's size does not tell, because a restarted log overwrites the old frames. But those have other salts.
         """
@@ -404,10 +404,10 @@ class FilePair:
         folder = _state_of(self._folder)
         has_log = True
         if is_sure or folder != self._folder_state:
-            if not _is_at(self._path, self._file_place):
+            if not _is_at(self._path, self._file_id):
                 self._loss = _gone(self._path)
                 raise self._loss
-            has_log = _is_at(self._log_path, self._log_place)
+            has_log = _is_at(self._log_path, self._log_id)
             self._folder_state = folder if has_log else None
         # Second, has the database been overwritten? Its header changes only by a checkpoint, which brings the latest
         # generation, so any other generation comes from somebody else. This is also where checkpoints are noticed.
@@ -459,13 +459,13 @@ class FilePair:
         return self._loss
 
 
-def _place(file: int) -> Place:
+def _id_of(file: int) -> FileId:
     """The device and inode of an open file."""
     found = os.fstat(file)
     return found.st_dev, found.st_ino
 
 
-def _is_at(path: Path, place: Place) -> bool:
+def _is_at(path: Path, file_id: FileId) -> bool:
     """Whether a file still has this name. Raises OSError when the disk does not say."""
     try:
         found = os.stat(path)
@@ -474,7 +474,7 @@ def _is_at(path: Path, place: Place) -> bool:
     except PermissionError:
         # The folders above have other permissions now, and what was opened can be used as before.
         return True
-    return (found.st_dev, found.st_ino) == place
+    return (found.st_dev, found.st_ino) == file_id
 
 
 def _state_of(folder: str) -> tuple[int, int, int] | None:

@@ -9,11 +9,11 @@ These files import the folders. Each folder imports only those below it:
 
 - etcd/: etcd's requests
 - tables/: the commits and lookups of replicated classes
-- state/: records, indexes, claims, leases, deadlines and history
+- state/: stored values, indexes, claims, leases, deadlines and history
 - messages/: commands, queries and results, which clients import too
 
-A *record* is a key's value with its revisions, lease and deadline. The *history* has the latest changes, back to the
-revision that is its *floor*. *Tombstones* roughly remember the removals before that. A key is *overdue* from its
+A *stored value* is a key's value with its revisions, lease and deadline. The *history* has the latest changes, back to
+the revision that is its *floor*. *Tombstones* roughly remember the removals before that. A key is *overdue* from its
 deadline until a step removes it, and a *cutoff* is the time up to which reads hide such keys. `Keyspace.sweeps` lists
-the large deletes in progress. A *frame* of a snapshot is a length followed by MessagePack.
+the large deletes in progress. A *section* of a snapshot is a length followed by MessagePack.
 """

@@ -1,18 +1,19 @@
 """Writes and reads the history in a snapshot, from level 3 on (snapshot.py).
 
-The history is the store's latest changes, in blocks of consecutive changes. In a snapshot, each block has the length of
-its head, the head in MessagePack, and then the record that each of its changes has replaced.
+The history is the store's latest changes, in chunks of consecutive changes. In a snapshot, each chunk has the length of
+its head, the head in MessagePack, and then the stored value that each of its changes has replaced.
 
-The record *after* a change is not written, because it is either the record before that key's next change, or the key's
-present record. For example, if a key had the values 1, 2 and 3, the history holds 1 and 2, and the store holds 3. So
-each value is written once, and is in memory once after loading.
+The stored value *after* a change is not written, because it is either the stored value before that key's next change,
+or the key's present stored value. For example, if a key had the values 1, 2 and 3, the history holds 1 and 2, and the
+store holds 3. So each value is written once, and is in memory once after loading.
 
 The loader still has to know which changes were removals. From level 6 on the head lists them. For an older head, the
 loader works them out by looking up the keys in the store.
 
-A snapshot may leave out the oldest blocks, for example if they are full of deleted data. Its history then begins at a
-later revision, which is called its *floor*. Only *tombstones* remain of those blocks: a rough record of the keys that
-they have removed, by which a server can still tell that a watch has missed nothing. The snapshot's footer has both.
+A snapshot may leave out the oldest chunks, for example if they are full of deleted data. Its history then begins at a
+later revision, which is called its *floor*. Only *tombstones* remain of those chunks: a rough stored value of the keys
+that they have removed, by which a server can still tell that a watch has missed nothing. The snapshot's footer has
+both.
 """
 
 from collections import deque
@@ -25,30 +26,30 @@ import msgspec
 from storage.chunk_stream import END_CHUNK, ChunkStream
 from storage.errors import BadSnapshotError
 from storage.kv.state import history
-from storage.kv.state.history import History, block_of
-from storage.kv.state.history_block import ELSEWHERE, HistoryBlock
-from storage.kv.state.records import is_whole
+from storage.kv.state.history import History, chunk_of
+from storage.kv.state.history_chunk import ELSEWHERE, HistoryChunk
 from storage.kv.state.sorted_map import SortedMap
+from storage.kv.state.stored_values import is_whole
 from transport.util.decoding import Decode, decoder
 
 _LENGTH: Final = Struct(">I")
 _JOINED_BYTES_MAX: Final = 4 << 20
-"""The records of a block up to this size are written as one piece."""
+"""The stored values of a chunk up to this size are written as one piece."""
 
 _Natural = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 
 
 class _HistoryHead(msgspec.Struct, array_like=True):
-    """The head of one block. Its first three lists have an item for each change."""
+    """The head of one chunk. Its first three lists have an item for each change."""
 
     revisions: list[_Natural]
     keys: list[bytes]
     sizes: list[_Natural]
-    """The size of the record before each change, or 0 if the change has created its key."""
+    """The size of the stored value before each change, or 0 if the change has created its key."""
     time_ms: int
-    """The log's time at the end of the block."""
+    """The log's time at the end of the chunk."""
     grown: int
-    """How much larger the store was at the end of this block than in the snapshot, in bytes. It may be negative."""
+    """How much larger the store was at the end of this chunk than in the snapshot, in bytes. It may be negative."""
     removals: list[_Natural] | None = None
     """The positions of the changes that removed their key. It is None below level 6."""
 
@@ -59,95 +60,95 @@ _decode_head: Decode[_HistoryHead] = decoder(_HistoryHead)
 class FrozenHistory:
     """A history as it is now, which can be written once while the store goes on changing.
 
-    store_bytes: the store's present size, by which `History.frozen` decides how many old blocks to leave out.
+    store_bytes: the store's present size, by which `History.frozen` decides how many old chunks to leave out.
     names_removals: whether the heads list their removals, as they do from level 6 on.
     """
 
     def __init__(self, past: History, store_bytes: int, *, names_removals: bool = False) -> None:
         self._names_removals = names_removals
         self._left_out, kept = past.frozen(store_bytes)
-        self._blocks = deque(kept)
+        self._chunks = deque(kept)
         self._grown = past.grown
-        """The history's running total of the store's growth. Each head has its block's total relative to this one."""
+        """The history's running total of the store's growth. Each head has its chunk's total relative to this one."""
         self.floor = self._left_out[-1].revisions[-1] if self._left_out else past.floor
         self.tombstones = past.tombstones
         """The removals up to the floor. They are complete only after `pieces` has added those of `_left_out`."""
 
     def __len__(self) -> int:
-        return len(self._left_out) + len(self._blocks)
+        return len(self._left_out) + len(self._chunks)
 
     def pieces(self) -> Iterator[bytes | None]:
-        """The bytes of all blocks. A block that is left out is written as a head of the length 0."""
+        """The bytes of all chunks. A chunk that is left out is written as a head of the length 0."""
         removals: list[tuple[bytes, int]] = []
-        for block in self._left_out:
+        for chunk in self._left_out:
             yield _LENGTH.pack(0)
-            removals += block.removals()
-            if len(removals) >= history.REMOVALS_PER_STEP or block is self._left_out[-1]:
+            removals += chunk.removals()
+            if len(removals) >= history.REMOVALS_PER_STEP or chunk is self._left_out[-1]:
                 self.tombstones, removals = self.tombstones.plus(removals), []
                 yield END_CHUNK  # That was much work for few bytes, so let the server do other things.
-        # Each block is let go once it is written. A busy history has dropped it by then, so this frees its memory.
-        while self._blocks:
-            block = self._blocks.popleft()
-            sizes = [len(record) if record else 0 for record in block.before]
+        # Each chunk is let go once it is written. A busy history has dropped it by then, so this frees its memory.
+        while self._chunks:
+            chunk = self._chunks.popleft()
+            sizes = [len(stored) if stored else 0 for stored in chunk.before]
             # These are the fields of `_HistoryHead`. A list is used, because an older head must lack the last field.
-            head = [[*block.revisions], block.keys, sizes, block.time_ms, block.grown - self._grown]
+            head = [[*chunk.revisions], chunk.keys, sizes, chunk.time_ms, chunk.grown - self._grown]
             if self._names_removals:
-                head.append(_removal_positions(block))
+                head.append(_removal_positions(chunk))
             encoded = msgspec.msgpack.encode(head)
             yield _LENGTH.pack(len(encoded)) + encoded
-            records = filter(None, block.before)
-            if block.size <= _JOINED_BYTES_MAX:
-                yield b"".join(records)
+            stored_values = filter(None, chunk.before)
+            if chunk.size <= _JOINED_BYTES_MAX:
+                yield b"".join(stored_values)
             else:
-                yield from records  # Joining them would copy too much at once.
+                yield from stored_values  # Joining them would copy too much at once.
 
 
-def _removal_positions(block: HistoryBlock) -> list[int]:
-    if all(block.after):  # Most blocks have no removal, and this test is much quicker than the loop.
+def _removal_positions(chunk: HistoryChunk) -> list[int]:
+    if all(chunk.after):  # Most chunks have no removal, and this test is much quicker than the loop.
         return []
-    return [position for position, record in enumerate(block.after) if not record]
+    return [position for position, stored in enumerate(chunk.after) if not stored]
 
 
-def read_blocks(stream: ChunkStream, count: int, records: SortedMap) -> list[HistoryBlock]:
-    """Read `count` blocks, given the records that the snapshot's store has. Raises BadSnapshotError."""
+def read_history_chunks(stream: ChunkStream, count: int, stored_values: SortedMap) -> list[HistoryChunk]:
+    """Read `count` chunks, given the stored values that the snapshot's store has. Raises BadSnapshotError."""
     heads = []
     for _ in range(count):
         (head_bytes,) = _LENGTH.unpack(stream.take(_LENGTH.size))
         if not head_bytes:
-            continue  # The writer has left this block out.
+            continue  # The writer has left this chunk out.
         head = _head(stream.take(head_bytes))
         before = tuple(stream.take(size) if size else None for size in head.sizes)
         if not all(map(is_whole, filter(None, before))):
             raise BadSnapshotError("a past record of the snapshot is too short")
         heads.append((head, before))
-    blocks: list[HistoryBlock] = []
+    chunks: list[HistoryChunk] = []
     later: dict[bytes, bytes | None] = {}
-    # The blocks are built from the newest to the oldest, because `_infer_removals` goes back in time.
+    # The chunks are built from the newest to the oldest, because `_infer_removals` goes back in time.
     while heads:
         head, before = heads.pop()
-        # ELSEWHERE tells the history to look the record up when it is needed, and None marks a removal.
+        # ELSEWHERE tells the history to look the stored value up when it is needed, and None marks a removal.
         after: list[bytes | None] = [ELSEWHERE] * len(before)
-        removals = _infer_removals(head.keys, before, later, records) if head.removals is None else head.removals
+        removals = _infer_removals(head.keys, before, later, stored_values) if head.removals is None else head.removals
         for position in removals:
             after[position] = None
-        block = block_of(head.revisions, head.keys, before, after)
-        block.time_ms, block.grown = head.time_ms, head.grown
-        blocks.append(block)
-    return blocks[::-1]
+        chunk = chunk_of(head.revisions, head.keys, before, after)
+        chunk.time_ms, chunk.grown = head.time_ms, head.grown
+        chunks.append(chunk)
+    return chunks[::-1]
 
 
 def _infer_removals(
-    keys: list[bytes], before: tuple[bytes | None, ...], later: dict[bytes, bytes | None], records: SortedMap
+    keys: list[bytes], before: tuple[bytes | None, ...], later: dict[bytes, bytes | None], stored_values: SortedMap
 ) -> Iterator[int]:
-    """The positions of a block's removals, for a head that does not list them.
+    """The positions of a chunk's removals, for a head that does not list them.
 
-    `later` has the record of each key as it was right after this block, unless that is the key's present record. This
-    function rewinds it to the start of the block.
+    `later` has the stored value of each key as it was right after this chunk, unless that is the key's present stored
+    value. This function rewinds it to the start of the chunk.
     """
     for position in reversed(range(len(keys))):
         key = keys[position]
-        record_after = later[key] if key in later else records.get(key)
-        if not record_after:
+        stored_after = later[key] if key in later else stored_values.get(key)
+        if not stored_after:
             yield position
         later[key] = before[position]
 

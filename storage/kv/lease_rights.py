@@ -23,7 +23,7 @@ from storage.kv.messages import protocol as kv
 from storage.kv.messages.keys import key_bytes, key_text
 from storage.kv.messages.protocol import Rights
 from storage.kv.state.keyspace import Keyspace
-from storage.kv.state.leases import LEASES_MAX, LeaseRecord
+from storage.kv.state.leases import LEASES_MAX, LeaseState
 from transport import frozen_texts
 
 RANDOM_BITS: Final = 32
@@ -80,7 +80,7 @@ def refusal(keys: Keyspace, limited: kv.Limited | kv.LimitedQuery) -> kv.Failed 
     return etcd.Refusal(*_DENIED)
 
 
-def _forbidden_lease(keys: Keyspace, request: object, rights: Rights) -> LeaseRecord | None:
+def _forbidden_lease(keys: Keyspace, request: object, rights: Rights) -> LeaseState | None:
     """The lease that a request must not use, by rules 1 to 3, or None if the request may go on.
 
     A request for a lease that does not exist may go on, and then gets its usual error. `is_within` says whether all
@@ -108,7 +108,7 @@ def _forbidden_lease(keys: Keyspace, request: object, rights: Rights) -> LeaseRe
     return None
 
 
-def _owns(rights: Rights, lease: LeaseRecord) -> bool:
+def _owns(rights: Rights, lease: LeaseState) -> bool:
     """Whether a lease is this client's own. For example, a client with "app/" owns a lease granted with "app/a/"."""
     if lease.owner is None:
         return lease.id >> RANDOM_BITS == owner_prefix_of(map(key_text, rights.prefixes))

@@ -1,4 +1,4 @@
-"""What all formats of the store's snapshot have in common: their names, the header, the records and the footer.
+"""What all formats of the store's snapshot have in common: their names, the header, the stored values and the footer.
 
 snapshot.py writes and reads today's snapshots with these parts, and legacy_snapshots.py those of levels 1 to 7.
 
@@ -13,12 +13,12 @@ from typing import Final, NamedTuple
 from storage.chunk_stream import ChunkStream
 from storage.errors import BadSnapshotError
 from storage.kv.state.history import History
-from storage.kv.state.history_block import HistoryBlock
+from storage.kv.state.history_chunk import HistoryChunk
 from storage.kv.state.index_maps import FrozenMaps
 from storage.kv.state.indexes import IndexRow
 from storage.kv.state.keyspace import Keyspace, PendingDelete
 from storage.kv.state.leases import LeaseRow, OwnerRow
-from storage.kv.state.records import is_whole
+from storage.kv.state.stored_values import is_whole
 from storage.kv.state.tombstones import Tombstones
 from transport.util.decoding import Decode
 
@@ -28,7 +28,7 @@ QKV3: Final = b"QKV3"
 QKV4: Final = b"QKV4"
 """Level 2: keys as bytes."""
 QKV5: Final = b"QKV5"
-"""From level 3 on: the history in blocks."""
+"""From level 3 on: the history in history chunks."""
 QKV6: Final = b"QKV6"
 """From level 4 on: QKV5 with a `TimedFooter` too, for deadlines and indexes."""
 QKV7: Final = b"QKV7"
@@ -38,10 +38,10 @@ QKV8: Final = b"QKV8"
 
 MAGIC_BYTES: Final = 4
 HEADER: Final = Struct(">QQI")
-"""Follows the magic: the store's revision, the number of keys, and the number of blocks in the history. QKV3 and QKV4
-have the number of changes there."""
-FRAME_LENGTH: Final = Struct(">I")
-"""A *frame* is a length, followed by so many bytes of MessagePack."""
+"""Follows the magic: the store's revision, the number of keys, and the number of history chunks in the history. QKV3
+and QKV4 have the number of changes there."""
+SECTION_LENGTH: Final = Struct(">I")
+"""A *section* is a length, followed by so many bytes of MessagePack."""
 _PAIR_LENGTHS: Final = Struct(">II")
 
 
@@ -63,7 +63,7 @@ class Footer(NamedTuple):
     deletes: list[PendingDelete]
     """The large deletes in progress."""
     history_start: tuple[int, Tombstones] | None
-    """The revision after which the history has every change, and a rough record of the removals up to there."""
+    """The revision after which the history has every change, and a rough stored value of the removals up to there."""
     owners: list[OwnerRow]
     """Each client with limited rights that owns leases, with their ids."""
 
@@ -91,9 +91,11 @@ def choose_magic(
     # A snapshot without the history is made for comparing replicas. It must have no pages, because every server
     # packs its own. `saves_pages` holds from level 6 on.
     may_have_pages = keys.saves_pages and with_history
-    if may_have_pages and (ready or keys.records.has_pages()):
+    if may_have_pages and (ready or keys.stored_values.has_pages()):
         return QKV7
-    if keys.records.timed_count or cutoffs or ready or building:  # `timed_count` is the number of keys with a deadline.
+    if (
+        keys.stored_values.timed_count or cutoffs or ready or building
+    ):  # `timed_count` is the number of keys with a deadline.
         return QKV6
     return QKV5
 
@@ -103,32 +105,34 @@ def wide_integer(number: int) -> bytes:
     return b"\xcf" + number.to_bytes(8)
 
 
-def history_of(blocks: list[HistoryBlock], revision: int) -> History:
-    """The history of a loaded store that is at this revision. It reaches back to just before the first block."""
-    floor = blocks[0].revisions[0] - 1 if blocks else revision
-    return History(floor, blocks)
+def history_of(history_chunks: list[HistoryChunk], revision: int) -> History:
+    """The history of a loaded store that is at this revision. It reaches back to just before the first history
+    chunk."""
+    floor = history_chunks[0].revisions[0] - 1 if history_chunks else revision
+    return History(floor, history_chunks)
 
 
-def record_pieces(records: Iterable[tuple[bytes, bytes]]) -> Iterator[bytes]:
-    """For each key: the lengths of the key and of its record, the key, and the record (state/records.py)."""
-    return (_PAIR_LENGTHS.pack(len(key), len(record)) + key + record for key, record in records)
+def pair_pieces(stored_values: Iterable[tuple[bytes, bytes]]) -> Iterator[bytes]:
+    """For each key: the lengths of the key and of its stored value, the key, and the stored value
+    (state/stored_values.py)."""
+    return (_PAIR_LENGTHS.pack(len(key), len(stored)) + key + stored for key, stored in stored_values)
 
 
-def read_records(stream: ChunkStream, count: int) -> Iterator[tuple[bytes, bytes]]:
-    """Read what `record_pieces` wrote. Raises BadSnapshotError."""
+def read_pairs(stream: ChunkStream, count: int) -> Iterator[tuple[bytes, bytes]]:
+    """Read what `pair_pieces` wrote. Raises BadSnapshotError."""
     previous = b""
-    for key, record in stream.take_pairs(_PAIR_LENGTHS, count):
+    for key, stored in stream.take_pairs(_PAIR_LENGTHS, count):
         if key <= previous:
             raise BadSnapshotError("the keys of the snapshot are not in order")
-        if not is_whole(record):
+        if not is_whole(stored):
             raise BadSnapshotError("a record of the snapshot is too short")
         previous = key
-        yield key, record
+        yield key, stored
 
 
 def read_footer[T](stream: ChunkStream, decode: Decode[T]) -> T:
-    """Read the last frame, and check the checksum of the whole snapshot. Raises BadSnapshotError."""
-    (length,) = FRAME_LENGTH.unpack(stream.take(FRAME_LENGTH.size))
+    """Read the last section, and check the checksum of the whole snapshot. Raises BadSnapshotError."""
+    (length,) = SECTION_LENGTH.unpack(stream.take(SECTION_LENGTH.size))
     encoded = stream.take(length)
     stream.check("the snapshot")
     if not stream.is_at_end():

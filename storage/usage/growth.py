@@ -21,7 +21,7 @@ from storage.kv.messages.restore_protocol import RestoreInstance
 from storage.kv.state.deadlines import is_claim
 from storage.kv.state.keyspace import Keyspace
 from storage.kv.state.pages import LARGE_BYTES
-from storage.kv.state.records import is_lock, value_of
+from storage.kv.state.stored_values import is_lock, value_of
 from storage.kv.tables.keyed_commits import jobs_error, plain_writes
 from storage.kv.tables.topic_commits import with_messages_as_rows
 
@@ -63,18 +63,18 @@ class _Write(NamedTuple):
 
 
 def size_of(keys: Keyspace) -> int:
-    """The uncompressed bytes of a store's keys, records and index entries, with an overhead for each key."""
-    return keys.charged_bytes + KEY_OVERHEAD_BYTES * len(keys.records)
+    """The uncompressed bytes of a store's keys, stored values and index entries, with an overhead for each key."""
+    return keys.charged_bytes + KEY_OVERHEAD_BYTES * len(keys.stored_values)
 
 
 def memory_of(keys: Keyspace) -> int:
-    """The memory of a store's data: its packed records, deadlines, indexes, leases and large deletes in progress.
+    """The memory of a store's data: its packed stored values, deadlines, indexes, leases and large deletes in progress.
 
-    Queues, claims and reservations are records. The history has its own size, and the sessions count themselves.
+    Queues, claims and reservations are stored values. The history has its own size, and the sessions count themselves.
     """
     sweeps = sum(_SWEEP_BYTES + len(delete.start) + len(delete.end) for delete in keys.sweeps)
     indexes = keys.indexes.memory() + keys.indexes.long_name_bytes()
-    return keys.records.memory() + indexes + keys.leases.memory() + sweeps
+    return keys.stored_values.memory() + indexes + keys.leases.memory() + sweeps
 
 
 def growth_of(command: object, keys: Keyspace) -> Growth:
@@ -117,8 +117,8 @@ def puts_of(command: object) -> Iterator[tuple[bytes, bytes]]:
 
 def _added_when_packed(puts: list[_Write], keys: Keyspace) -> int:
     """How much more memory these values take than the ones that they replace, if that is clearly more; else 0."""
-    records = ((keys.record(key), value) for key, value, _ in puts)
-    pairs = [(value_of(record), value) for record, value in records if record and isinstance(value, bytes)]
+    stored_values = ((keys.stored(key), value) for key, value, _ in puts)
+    pairs = [(value_of(stored), value) for stored, value in stored_values if stored and isinstance(value, bytes)]
     old = _packed_bytes([old_value for old_value, _ in pairs])
     new = _packed_bytes([new_value for _, new_value in pairs])
     return new - old if new > old * (1 + _NOISE_SHARE) + _NOISE_BYTES else 0
@@ -135,12 +135,12 @@ def _packed_bytes(values: list[bytes]) -> int:
 def _added(write: _Write, keys: Keyspace) -> int:
     """The bytes that one write adds, or a negative number for those that it frees."""
     key, value, lease = write
-    record, overhead = keys.record(key), KEY_OVERHEAD_BYTES + len(key)
-    before = overhead + len(value_of(record)) if record else 0
+    stored, overhead = keys.stored(key), KEY_OVERHEAD_BYTES + len(key)
+    before = overhead + len(value_of(stored)) if stored else 0
     if value is None:
         return -before
     if isinstance(value, int):
-        return 0 if record else overhead  # A counter's few digits do not count.
+        return 0 if stored else overhead  # A counter's few digits do not count.
     if lease and is_lock(key, lease) and len(value) <= LOCK_BYTES_MAX:
         return 0
     return overhead + len(value) - before

@@ -16,12 +16,12 @@ from storage.kv.messages.index_entries import IndexDefinition, definition_in, ta
 from storage.kv.messages.keys import key_bytes, key_text, prefix_span
 from storage.kv.state.indexes import AT_ONCE_ROWS, COUNTED_BUILDS, RAW_INDEX_FOLDER
 from storage.kv.state.keyspace import Keyspace
-from storage.kv.state.records import value_of
+from storage.kv.state.stored_values import value_of
 from storage.usage.growth import puts_of
 
 _ENTRY_OVERHEAD_BYTES: Final = 10
-_SAMPLED_PLACES: Final = 16
-_ROWS_PER_PLACE: Final = 8
+_SAMPLED_SPOTS: Final = 16
+_ROWS_PER_SPOT: Final = 8
 
 
 class NewIndexes(NamedTuple):
@@ -40,7 +40,7 @@ def new_indexes(command: object, keys: Keyspace, *, for_quota: bool) -> NewIndex
         table = key_bytes(table_of(key_text(key) + "/"))
         if not table or keys.indexes.get(key) or not (definition := definition_in(value)):
             continue  # The key is another one in that folder, its index exists already, or its value is no definition.
-        if keys.records.count(*prefix_span(table)) > AT_ONCE_ROWS:
+        if keys.stored_values.count(*prefix_span(table)) > AT_ONCE_ROWS:
             size += _index_bytes(keys, definition, table, for_quota=for_quota)
     return NewIndexes(size, _is_early_build(command))
 
@@ -72,15 +72,15 @@ def _is_early_build(command: object) -> bool:
 def _index_bytes(keys: Keyspace, definition: IndexDefinition, table: bytes, *, for_quota: bool) -> int:
     """The size of the entries of a sample of rows, scaled up to the whole table."""
     span = prefix_span(table)
-    rows = keys.records.sample(*span, _SAMPLED_PLACES, _ROWS_PER_PLACE)
+    rows = keys.stored_values.sample(*span, _SAMPLED_SPOTS, _ROWS_PER_SPOT)
     # An index stores each entry followed by the name of its row. It keeps them sorted, which helps their compression.
     entries = sorted(
         entry.encode() + key[len(table) :]
-        for key, record in rows.items()
-        for entry in definition.entries(value_of(record)) or ()
+        for key, stored in rows.items()
+        for entry in definition.entries(value_of(stored)) or ()
     )
     if not entries:
         return 0
     joined = b"".join(entries)
     sample_bytes = len(joined if for_quota else zlib.compress(joined)) + _ENTRY_OVERHEAD_BYTES * len(entries)
-    return sample_bytes * keys.records.count(*span) // len(rows)
+    return sample_bytes * keys.stored_values.count(*span) // len(rows)

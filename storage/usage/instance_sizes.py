@@ -3,10 +3,10 @@
 The survey of tables (sizes.py) reads a sample, which says little about one instance among thousands. So this survey
 visits all the data in its range, and still unpacks little of it, because the keys of an instance are adjacent.
 
-The store's map consists of *blocks*. A block has compressed *pages*, and a dict of recently written *hot* pairs. A key
-that a page still holds, although it was replaced or deleted since, is *stale*. A block or a page that lies within one
-instance counts as a whole. A page is unpacked only if an instance ends in it, or if its block has stale keys and is not
-within one instance.
+The store's map consists of *segments*. A segment has compressed *pages*, and a dict of recently written *hot* pairs. A
+key that a page still holds, although it was replaced or deleted since, is *stale*. A segment or a page that lies within
+one instance counts as a whole. A page is unpacked only if an instance ends in it, or if its segment has stale keys and
+is not within one instance.
 
 A `Piece` is some pairs of one instance: one of their keys, their number and their size. Sizes are memory or, with
 `for_quota`, the uncompressed bytes that the quota counts. Deadlines and leases are left out, because they are not
@@ -22,7 +22,7 @@ from msgspec import Struct
 from storage.kv.messages.keys import Span, prefix_span
 from storage.kv.messages.layout import KEY_COUNTERS, instance_of
 from storage.kv.state.keyspace import Keyspace
-from storage.kv.state.map_block import MapBlock
+from storage.kv.state.map_segment import MapSegment
 from storage.usage.sizes import MapWalk, Piece
 
 INSTANCES_MAX = 2_000
@@ -59,8 +59,8 @@ class InstanceSurvey:
         return sorted(found, key=lambda instance: (-instance.size, instance.prefix))
 
     def steps(self, keys: Keyspace) -> Iterator[None]:
-        """Go through the store, and yield after each block so that the server can work. Raises DamagedPageError."""
-        for pieces in _InstanceWalk(keys.records, for_quota=self._for_quota).between(self._start, self._end):
+        """Go through the store, and yield after each segment so that the server can work. Raises DamagedPageError."""
+        for pieces in _InstanceWalk(keys.stored_values, for_quota=self._for_quota).between(self._start, self._end):
             for key, pairs, size in pieces:
                 self._add(key, size, pairs=pairs)
             self._forget_smaller()
@@ -94,7 +94,7 @@ class InstanceSurvey:
 
     def _forget_smaller(self) -> None:
         if len(self._instances) > INSTANCES_MAX:
-            # The last instance stays even if it is small so far, because it may go on in the next block.
+            # The last instance stays even if it is small so far, because it may go on in the next segment.
             unfinished = self._instances[max(self._instances)]
             larger = sorted(self._instances.values(), key=lambda instance: -instance.size)[: INSTANCES_MAX // 2]
             self._instances = {instance.prefix: instance for instance in (*larger, unfinished)}
@@ -103,35 +103,35 @@ class InstanceSurvey:
 class _InstanceWalk(MapWalk):
     """Divides one sorted map among the instances.
 
-    The base class holds the map in `_pairs`, and gives the sizes: `_whole` for a block that needs no unpacking,
+    The base class holds the map in `_pairs`, and gives the sizes: `_whole` for a segment that needs no unpacking,
     `_packed_size` for a page, and `_ratio` for each byte of a hot pair.
     """
 
     def between(self, start: bytes, end: bytes) -> Iterator[Iterable[Piece]]:
-        """The pieces of each block that overlaps a range."""
-        for low, high, block in self._pairs.walk_blocks():
+        """The pieces of each segment that overlaps a range."""
+        for low, high, segment in self._pairs.walk_segments():
             if low >= end:
                 return
-            if high and high <= start:  # The block lies before the range. `high` is empty for the last block.
+            if high and high <= start:  # The segment lies before the range. `high` is empty for the last segment.
                 yield ()
             elif _is_one_instance(low, high):
-                yield [self._whole(low, block)] if block.count else ()
+                yield [self._whole(low, segment)] if segment.count else ()
             else:
-                yield self._pieces(block, high)
+                yield self._pieces(segment, high)
 
-    def _pieces(self, block: MapBlock, end: bytes) -> Iterator[Piece]:
-        """The pieces of a block that may hold several instances. end: the block's upper bound."""
-        yield from _by_instance(sorted(block.hot), block.hot, self._ratio)
-        for following, page in enumerate(block.pages, 1):
-            page_end = block.pages[following].first if following < len(block.pages) else end
+    def _pieces(self, segment: MapSegment, end: bytes) -> Iterator[Piece]:
+        """The pieces of a segment that may hold several instances. end: the segment's upper bound."""
+        yield from _by_instance(sorted(segment.hot), segment.hot, self._ratio)
+        for following, page in enumerate(segment.pages, 1):
+            page_end = segment.pages[following].first if following < len(segment.pages) else end
             content = page.content_bytes()
             size = self._packed_size(page.memory(), content)
             # A large page holds a single pair. Any other page may have stale keys, which only unpacking can leave out.
-            if page.is_large or (_is_one_instance(page.first, page_end) and not block.stale):
+            if page.is_large or (_is_one_instance(page.first, page_end) and not segment.stale):
                 yield Piece(page.first, page.count, size)
             else:
                 pairs = page.unpack()
-                yield from _by_instance([key for key in pairs if key not in block.stale], pairs, size / content)
+                yield from _by_instance([key for key in pairs if key not in segment.stale], pairs, size / content)
 
 
 def _is_one_instance(start: bytes, end: bytes) -> bool:

@@ -30,10 +30,10 @@ from storage.backup.encrypted_target import BackupKeyring, EncryptedTarget
 from storage.backup.encryption import load_backup_key
 from storage.backup.replay import fetched
 from storage.backup.retention import DAY_S, LEVELS, Log, merges
-from storage.backup.segments import FOLDER, Frame, Segment, merge, part_name, parts_in
+from storage.backup.segments import FOLDER, ChangeSet, Segment, merge, part_name, parts_in
 from storage.backup.target import Entry, open_target
 from storage.kv.messages.protocol import decode_result, put
-from storage.kv.state.records import first_head, next_record
+from storage.kv.state.stored_values import first_head, next_stored
 from tests.buckets.meter import metered
 from tests.support.cluster import Cluster
 from tests.support.process import end_all
@@ -284,8 +284,8 @@ def _log_of_a_day(found, value):
     head, objects = found.head, {}
     for second in range(DAY_S):
         after, number = head.revision + second, found.last_number + 1 + second
-        changes = {_key(second).encode(): next_record(first_head(1), after + 1, value)}
-        frame = Frame(head.made_at, after, after + 1, changes)
+        changes = {_key(second).encode(): next_stored(first_head(1), after + 1, value)}
+        frame = ChangeSet(head.made_at, after, after + 1, changes)
         objects[part_name(number)] = Segment(number, head.cluster_id, 1, [frame]).encode()
     not_yet_deleted = dict([*objects.items()][-240:])
     while runs := merges(Log(parts_in(Entry(name, len(data), 0.0) for name, data in objects.items()), {})):

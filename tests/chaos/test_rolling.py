@@ -137,7 +137,7 @@ def content(server: Server) -> dict[str, Any]:
     return {
         "configuration": Configuration.decode(snapshot.configuration),
         "sessions": (last_number, time_ms, sessions),
-        "store": (keys.revision, keys.compacted, list(keys.records.freeze())),
+        "store": (keys.revision, keys.compacted, list(keys.stored_values.freeze())),
         "leases": (keys.time_ms, keys.leases.last_id, keys.leases.rows()),
     }
 

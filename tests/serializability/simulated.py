@@ -169,7 +169,7 @@ class TimedClient(FlakyClient):
     def _tick(self) -> None:
         """As a leader does before a read, make an entry if a deadline has passed."""
         time_ms, due_ms = int(1_000 * _now()), self.store.next_deadline_ms
-        has_claim_ended = self.store.keyspace.records.timers.ended_claims(time_ms, 1)
+        has_claim_ended = self.store.keyspace.stored_values.timers.ended_claims(time_ms, 1)
         if has_claim_ended or (due_ms is not None and due_ms <= _EPOCH_MS + time_ms):
             self.store.pass_time(time_ms)
             self.store.apply(b"")

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 from actors.edge.gateway.admission.calls import PROPOSE
 from actors.raft.apply.comparison import STATE_S
 from storage.kv.messages.protocol import PutMany, encode, put
-from storage.kv.state.records import value_of
+from storage.kv.state.stored_values import value_of
 from tests.simulation.availability import why_votes_are_wrong
 from tests.simulation.invariants import Invariant, violated
 from tests.simulation.process import NOBODY, Process
@@ -49,7 +49,7 @@ def flip(process: Process) -> None:
 
 def _records(process: Process) -> Any:
     machine: Any = process.server.applier.machine
-    return machine.inner.keyspace.records
+    return machine.inner.keyspace.stored_values
 
 
 def maybe_strike(run: PlatformRun) -> None:

@@ -37,7 +37,7 @@ from storage.kv.messages.commit_protocol import Commit, TimedCommit
 from storage.kv.messages.keys import ALL_KEYS, prefix_span
 from storage.kv.state.claims import state_prefix
 from storage.kv.state.deadlines import LOG_TIME_BASE
-from storage.kv.state.records import deadline_of, key_value
+from storage.kv.state.stored_values import deadline_of, key_value
 from storage.kv.store import KeyValueStore
 from storage.levels import LEVEL
 from tests.simulation.life.bucket import Fate
@@ -60,7 +60,7 @@ SMALL_LIMITS = {
     "actors.edge.backups.compaction.FIRST_ROUND_S": 1.0,
     "actors.edge.backups.compaction.GRACE_S": 8.0,
     "actors.edge.backups.compaction.ROUND_S": 3.0,
-    "storage.backup.overlay.BLOCK_BYTES": 3_000,
+    "storage.backup.overlay.SECTION_BYTES": 3_000,
     "storage.backup.overlay.HELD_BYTES_MAX": 10_000,
     "storage.backup.retention.DAY_S": 45,
     "storage.backup.retention.LEVELS": (4, 16),
@@ -141,7 +141,7 @@ class Witness:
     def _note(self, keys):
         if (name := (keys.revision, *keys.sweeps)) not in self._known:  # A large delete can begin without a revision.
             self._known.add(name)
-            pairs = [*keys.records.pairs(*ALL_KEYS)]
+            pairs = [*keys.stored_values.pairs(*ALL_KEYS)]
             self.states.append(State(time.time(), keys.revision, pairs, keys.leases.of_key.copy(), [*keys.sweeps]))
 
     def after(self, revision):
@@ -325,7 +325,7 @@ class History(World):
         async with replayed(self.bucket.sound_target(), tempfile.TemporaryFile, self._retained_time()) as found:
             survey = BackupSummary(BackupReader(found.file, "it"))
             now_us, first = next_epoch(survey.head, self._witness.states[-1].revision + 1_000)
-            plan = staging.StorePlan("replace", now_us, first, first + len(survey.places))
+            plan = staging.StorePlan("replace", now_us, first, first + len(survey.ranks))
             found.file.seek(0)
             alive = {lease.id for state in self._witness.states for lease in state.leases.values()}
             begin, parts = upload_of_keys(BackupReader(found.file, "it"), survey, STORE, plan, level=LEVEL, alive=alive)

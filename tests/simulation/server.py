@@ -32,7 +32,7 @@ from storage.digests import compared_state_of
 from storage.disk.log_table import Entry
 from storage.disk.raft_messages import RaftLoaded, RaftWrite, SnapshotSave
 from storage.kv.messages.protocol import Changed, encode
-from storage.kv.state.leases import LeaseRecord
+from storage.kv.state.leases import LeaseState
 from storage.kv.store import KeyValueStore
 from storage.levels import LEVEL
 from storage.sessions import SessionLimits, SessionMachine
@@ -57,7 +57,7 @@ class WatchedStore(KeyValueStore):
         self._effects.append((command, result))
         return result
 
-    def _end(self, lease: LeaseRecord, most: int) -> int:
+    def _end(self, lease: LeaseState, most: int) -> int:
         cost = super()._end(lease, most)
         self._effects.append((encode([ENDED, lease.id]), encode(Changed(self.revision))))
         return cost

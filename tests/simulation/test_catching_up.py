@@ -100,7 +100,7 @@ class SmallServer:
         async with asyncio.timeout(60):
             while not self.host.process.raft or raft_of(self.host.process)._applier.applied < goal:  # noqa: ASYNC110
                 await asyncio.sleep(0.1)
-        ours, theirs = (one.store.keyspace.records for one in (self.host.process, self.world.leader))
+        ours, theirs = (one.store.keyspace.stored_values for one in (self.host.process, self.world.leader))
         assert [*ours.freeze()] == [*theirs.freeze()]
 
 

@@ -20,7 +20,7 @@ from actors.raft.status import RaftStatus, raft_view, with_comparison
 from actors.raft.turn import answer_local
 from storage.envelope import RAW
 from storage.kv.messages.protocol import get, put
-from storage.kv.state.records import first_head
+from storage.kv.state.stored_values import first_head
 from tests.simulation.agreement import why_not_agreed, why_not_the_same
 from tests.simulation.bad_memory import FLIPPED, GOOD, balance_of, flip, write_balance
 from tests.simulation.comparing import Comparing
@@ -30,7 +30,7 @@ from tests.simulation.weather import CALM, Weather
 from transport.protocol import LINEARIZABLE, STALE, Request, encode_payload
 
 DAMAGE: dict[str, Callable[[Any], object]] = {
-    "key": lambda machine: machine.inner.keyspace.records.put(b"ghost", first_head(1) + b"boo"),
+    "key": lambda machine: machine.inner.keyspace.stored_values.put(b"ghost", first_head(1) + b"boo"),
     "lease": lambda machine: machine.inner.keyspace.leases.grant(3_600_000, 0),
     "session": lambda machine: setattr(machine, "_last_number", 99),
 }
@@ -156,7 +156,7 @@ def test_a_programs_own_state_is_reported_until_it_agrees_again(simulation: Simu
     DAMAGE["key"](machine)
     until(simulation, lambda: all(said(one)["differences"] for one in processes))
     assert said(processes[1])["differences"][0].endswith(f"the majority is against name-{processes[0].id}")
-    machine.inner.keyspace.records.delete(b"ghost")
+    machine.inner.keyspace.stored_values.delete(b"ghost")
     until(simulation, lambda: not any(said(one)["differences"] for one in processes))
     assert (processes[0].leads, simulation.counts["store quarantined"]) == (True, 0)
 

@@ -10,7 +10,7 @@ from unittest import mock
 import pytest
 
 from actors.raft.store.log_clock import LogClock
-from storage.kv.state.leases import LeaseRecord, LeaseTable
+from storage.kv.state.leases import LeaseState, LeaseTable
 from storage.kv.store import KeyValueStore
 from tests.simulation.holding import SimHolder, has_holders
 from tests.simulation.invariants import Invariant
@@ -24,7 +24,7 @@ _take_keys = LeaseTable.take_keys
 _now_ms = LogClock._now_ms
 
 
-def _count_goes_back(store: KeyValueStore, lease: LeaseRecord, most: int) -> int:
+def _count_goes_back(store: KeyValueStore, lease: LeaseState, most: int) -> int:
     """Tokens do not rise."""
     cost = _end(store, lease, most)
     store._keys.revision -= 1
@@ -36,7 +36,7 @@ def _ends_too_soon(store: KeyValueStore, time_ms: int) -> None:
     store.time_ms = store._keys.time_ms = time_ms
 
 
-def _keys_stay(leases: LeaseTable, lease: LeaseRecord, most: int, **_: bool) -> list[bytes]:
+def _keys_stay(leases: LeaseTable, lease: LeaseState, most: int, **_: bool) -> list[bytes]:
     _take_keys(leases, lease, most)
     return []
 

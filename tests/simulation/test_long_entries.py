@@ -101,7 +101,7 @@ def test_long_entries_cause_no_election(seed: int, count: int, takes_s: Sequence
         assert not any(progress.lag.is_stalled for progress in leader.server.core.leader.progress.values())
         for server in run.servers.values():
             assert server.applier.store is not None
-            assert server.applier.store.keyspace.records.count(b"large/", b"large0") == count
+            assert server.applier.store.keyspace.stored_values.count(b"large/", b"large0") == count
         run._calm()
         run._check_history()
 

@@ -8,7 +8,7 @@ import pytest
 from actors.edge.backups import founding
 from storage.backup.staging import BuildUpload, CommitUpload, UploadPart
 from storage.kv.messages.keys import ALL_KEYS
-from storage.kv.state.records import value_of
+from storage.kv.state.stored_values import value_of
 from tests.simulation.life.service import until
 from tests.simulation.life.steps import come_back, lose, serve, start
 from tests.simulation.life.story import Story
@@ -44,7 +44,7 @@ async def interrupt(world, patch, stop_after, meanwhile=lambda: None):
     await come_back(world, [one.host.start() if one is leader else one for one in world.servers])
     for server in world.servers:
         keys = server.node.system._cells["raft"]._life.actor._applier.keyspace()
-        assert {key.decode(): value_of(record) for key, record in keys.records.pairs(*ALL_KEYS)} == world.written
+        assert {key.decode(): value_of(record) for key, record in keys.stored_values.pairs(*ALL_KEYS)} == world.written
         assert keys.indexes.size
     return taken
 

@@ -60,7 +60,7 @@ async def test_a_cluster_shares_only_what_is_listed_from_its_start_to_its_replac
         server.stop()
     assert await until(lambda: all(server.exit_code == 0 for server in world.servers), 60)
 
-    assert {("Identity.is_sealed", "raft"), ("BackupKeyring.records", "shipper")} <= changes
+    assert {("Identity.is_sealed", "raft"), ("BackupKeyring.manifests", "shipper")} <= changes
     assert not unlisted(changes)
 
 

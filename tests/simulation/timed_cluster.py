@@ -69,7 +69,7 @@ class Cluster:
     def holds(self, process: Process, key: str) -> bool:
         """Whether a key takes room at a server."""
         store = process.server.applier.store
-        return store is not None and store.keyspace.records.get(key.encode()) is not None
+        return store is not None and store.keyspace.stored_values.get(key.encode()) is not None
 
     def set(self, ttl_ms: int, *keys: str) -> None:
         """Write keys that expire."""

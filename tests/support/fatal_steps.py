@@ -16,7 +16,7 @@ from storage.kv.etcd.etcd_commands import EtcdKv
 
 
 def _has_deleted_some(kv, *, keys_below):
-    return kv.keys.sweeps and len(kv.keys.records) < keys_below
+    return kv.keys.sweeps and len(kv.keys.stored_values) < keys_below
 
 
 STEPS = {

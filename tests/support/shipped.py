@@ -11,9 +11,9 @@ from storage.backup.file_format import BackupReader, BackupWriter, Head
 from storage.backup.folder_target import FolderTarget
 from storage.backup.overlay import Overlaid
 from storage.backup.replay import ReplayedBackup, replayed
-from storage.backup.segments import FOLDER, Frame, Segment, merge, part_name
+from storage.backup.segments import FOLDER, ChangeSet, Segment, merge, part_name
 from storage.kv.messages.keys import key_bytes
-from storage.kv.state.records import first_head
+from storage.kv.state.stored_values import first_head
 
 START = 1_700_000_000.0
 """2023-11-14T22:13:20Z"""
@@ -38,7 +38,7 @@ class Shipped:
 
     def frame(self, changes: dict[bytes, bytes | None], step: int = 1, **fields: Any) -> None:
         self.number, self.now = self.number + 1, self.now + 1
-        frame = Frame(self.now, self.revision, self.revision + step, changes, **fields)
+        frame = ChangeSet(self.now, self.revision, self.revision + step, changes, **fields)
         self.revision += step
         (self.folder / FOLDER).mkdir(exist_ok=True)
         self.path(self.number).write_bytes(Segment(self.number, self.cluster, 1, [frame]).encode())

@@ -17,7 +17,7 @@ def use_tiny_pages(patch: pytest.MonkeyPatch, hot_bytes: int = 600) -> None:
 
     Only one index stays open, and a change of a few keys counts as large.
     """
-    patch.setattr(sorted_map, "BLOCK_PAIRS_MAX", 8)
+    patch.setattr(sorted_map, "SEGMENT_PAIRS_MAX", 8)
     patch.setattr(pages, "PAGE_BYTES", 600)
     patch.setattr(pages, "LARGE_BYTES", 600)
     patch.setattr(SortedMap, "budget", property(lambda _: HotBudget(2 * hot_bytes, hot_bytes)))
@@ -28,7 +28,7 @@ def use_tiny_pages(patch: pytest.MonkeyPatch, hot_bytes: int = 600) -> None:
 def damage(records: SortedMap) -> None:
     """Flip a bit in each page of a map."""
     pages._cached.cache_clear()
-    for _, block in records.frozen_blocks():
+    for _, block in records.frozen_segments():
         for page in block.pages:
             page.data = page.data[:-1] + bytes([page.data[-1] ^ 1])
 

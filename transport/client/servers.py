@@ -211,7 +211,7 @@ class KnownServers:
         # `other_cluster` is the text with which a server of another cluster has refused this client, or "".
         refusals = [link.other_cluster for link in self.links.values() if link.is_up]
         # A client that searches may still find its cluster or a successor, so it usually lets its calls wait.
-        if self._expected is not None and not self._is_place_taken(self._expected):
+        if self._expected is not None and not self._may_be_replaced(self._expected):
             refusals = []
         self._replaced_at = min(self._replaced_at, now) if refusals and all(refusals) else inf
         if now >= self._replaced_at + REPLACED_S:
@@ -224,7 +224,7 @@ class KnownServers:
                 )
             self._calls.end(ClusterReplaced(f"{why}: {advice}"))
 
-    def _is_place_taken(self, expected: MeantCluster) -> bool:
+    def _may_be_replaced(self, expected: MeantCluster) -> bool:
         """Whether the seeds lead to a cluster that may have replaced this client's, but has no name to prove it.
 
         The client cannot move to such a cluster, so its calls have to fail. In other cases it keeps searching.

@@ -49,8 +49,8 @@ class _UnwrittenTexts:
         self.texts: deque[tuple[int, bytes]] = deque()
         self.size = 0
 
-    def add(self, place: int, text: bytes) -> None:
-        self.texts.append((place, text))
+    def add(self, number: int, text: bytes) -> None:
+        self.texts.append((number, text))
         self.size += sys.getsizeof(text)
 
     def take(self) -> bytes:
@@ -76,7 +76,7 @@ class OutputSpool:
         """The lines that found no room, or that the system has refused."""
         self._told = 0
         """How many of the dropped lines a warning has reported."""
-        self._ordinary, self._audit, self._places = _UnwrittenTexts(), _UnwrittenTexts(), count()
+        self._ordinary, self._audit, self._numbers = _UnwrittenTexts(), _UnwrittenTexts(), count()
         # Reentrant, since destructors and signal handlers log too.
         self._lock = original("_thread", "RLock")()
         self._is_writing = False
@@ -99,7 +99,7 @@ class OutputSpool:
             return
         backlog = self._audit if is_audit else self._ordinary
         with self._lock:
-            backlog.add(next(self._places), text)
+            backlog.add(next(self._numbers), text)
             self._trim(backlog, BACKLOG_BYTES_MAX)
             if self._is_writing:
                 return

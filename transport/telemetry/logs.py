@@ -79,7 +79,7 @@ def describe_error(error: BaseException) -> str:
     else:
         # Instead of the text of SQLite's errors, which may quote a statement.
         text = getattr(error, "sqlite_errorname", "")
-    return f"{kind}: {text}" if text else f"{kind}{_place(error)}"
+    return f"{kind}: {text}" if text else f"{kind}{_where_raised(error)}"
 
 
 def trace_of(error: BaseException, describe: Callable[[BaseException], str] = describe_error) -> str:
@@ -276,7 +276,7 @@ def _earlier(error: BaseException) -> BaseException | None:
     return error.__cause__ or (None if error.__suppress_context__ else error.__context__)
 
 
-def _place(error: BaseException) -> str:
+def _where_raised(error: BaseException) -> str:
     """The place where the exception was raised, if it has a traceback."""
     frames = extract_tb(error.__traceback__)
     return f" ({Path(frames[-1].filename).name}, line {frames[-1].lineno})" if frames else ""

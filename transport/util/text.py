@@ -11,7 +11,7 @@ from json import detect_encoding
 from shlex import quote
 from typing import Any, BinaryIO, Final
 
-from transport.frozen_texts import TOML_BAD_VALUE, TOML_PLACE
+from transport.frozen_texts import TOML_BAD_VALUE, TOML_POSITION
 
 # --- text on a line ---------------------------------------------------------------------------------------------------
 
@@ -180,8 +180,8 @@ def toml_of(data: bytes) -> dict[str, Any]:
 
 def _advice(text: str, error: str) -> str:
     """What to try for an error that TOML's reader has found, as far as its place tells; or ""."""
-    if place := re.search(TOML_PLACE, error):
-        line, column = map(int, place.groups())
+    if position := re.search(TOML_POSITION, error):
+        line, column = map(int, position.groups())
         if odd := odd_character(text.split("\n")[line - 1][column - 1 :]):
             return f": {odd}"
     if error.startswith(TOML_BAD_VALUE):

@@ -56,7 +56,7 @@ from storage.backup.chain import moment_text
 from storage.backup.file_format import BackupError, BackupReader
 from storage.backup.overlay import Overlaid
 from storage.backup.replay import BrokenLogError, DamagedBaseError, OnProgress, ReplayedBackup, RestoreStage, fetched
-from storage.backup.segments import FOLDER, Frame, Segment, Uncommitted, part_name
+from storage.backup.segments import FOLDER, ChangeSet, Segment, Uncommitted, part_name
 from storage.backup.staging import AbortUpload, BuildUpload, CommitUpload, Step, StorePlan, UploadPart, UploadProgress
 from storage.backup.target import LostRaceError, TargetError, in_thread, open_target
 from storage.backup.upload import BackupSummary, next_epoch, revision_after, upload_of_keys, upload_of_state
@@ -334,10 +334,10 @@ def _upload(
         _log.info("resuming the restore after part %d of %d", earlier.parts, earlier.begin.parts)
         return earlier, upload(earlier.begin.plan)[1]
     # The restored store jumps to a new range of revisions, an *epoch*, which is derived from the clock. The plan fixes
-    # that range, so an attempt that resumes with the same plan makes the same parts. `survey.places` counts the new
+    # that range, so an attempt that resumes with the same plan makes the same parts. `survey.ranks` counts the new
     # revisions that are needed.
     now_us, first = next_epoch(checked.head, store["revision"])
-    plan = StorePlan("replace", now_us, first, first + len(survey.places))
+    plan = StorePlan("replace", now_us, first, first + len(survey.ranks))
     begin, parts = upload(plan)
     return UploadProgress(replace(begin, upload=survey.upload_id(plan))), parts
 
@@ -407,7 +407,7 @@ def _takeover(
     if me.app != STORE:
         return None
     head, base = found.head, found.base.name if found.base else ""
-    frame = Frame(at, head.revision, revision, {**jumps}, kind="takeover", parent=head.cluster_id, base=base)
+    frame = ChangeSet(at, head.revision, revision, {**jumps}, kind="takeover", parent=head.cluster_id, base=base)
     return Segment(found.last_number + 1, me.cluster_id, me.term, [frame])
 
 

@@ -218,14 +218,14 @@ class BackupKeyActor(Actor):
             if not stored or decode(stored.data, str(self._target)).cluster_id != self._identity.cluster_id:
                 raise LeaseRefusedError(f"this cluster does not hold the ownership lease at {self._target}")
             await self._target.begin(own, gives_up=lacking)
-            await self._target.read_records()
+            await self._target.read_manifests()
             if lacking in keys.lost:
                 _log.warning("no server has the backup key %s any more, so backups go on from a new base", lacking)
             _log.info("backups to %s are encrypted with the backup key %s", self._target, own.fingerprint)
 
     async def _has_manifest(self) -> bool:
         """Whether the last record that this server knows of is still at the target."""
-        name = self._keys.records[-1].name
+        name = self._keys.manifests[-1].name
         if name not in self._keys.names[""]:
             # The last listing may have begun before the record was written. A new one updates `names`.
             await recent_entries(self._target)
@@ -287,8 +287,8 @@ class BackupKeyActor(Actor):
         await recent_entries(self._target)
         await self._target.entries(limit=PAGE_NAMES)
         await self._folder.entries(limit=PAGE_NAMES)
-        if len(self._keys.records) > 1:
-            await self._target.read_records()
+        if len(self._keys.manifests) > 1:
+            await self._target.read_manifests()
 
     async def _ask_servers(self, raft: RaftStatus) -> Servers:
         """Ask the other servers which keys they have, and take over any recorded keys that this one lacks."""

@@ -81,14 +81,14 @@ async def _of_log(folder: Target, parts: Sequence[Part], cluster_id: str, log_fr
         for segment in reversed(await _segments(folder, part)):
             if segment.cluster_id != cluster_id:
                 return None if revision is None else RecoveryPoint(revision, has_more=has_more)
-            if segment.awaits_base > log_from or not segment.frames:
+            if segment.awaits_base > log_from or not segment.change_sets:
                 continue  # The segment is empty, or follows a gap that no base has repaired, so it cannot be restored.
             if revision is None:
-                revision = segment.frames[-1].revision
+                revision = segment.change_sets[-1].revision
             # `index` is the entry of Raft's log up to which all is shipped, or 0 if the segment does not say. A
             # takeover is the segment that founders write after their restore, so nothing of the cluster comes before
             # it.
-            if segment.index or segment.frames[-1].kind == "takeover":
+            if segment.index or segment.change_sets[-1].kind == "takeover":
                 return RecoveryPoint(revision, segment.term, segment.index, has_more)
             has_more = True  # This segment has changes, but does not say from which entries.
     return RecoveryPoint(revision, has_more=True) if parts else None

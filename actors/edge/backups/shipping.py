@@ -41,7 +41,7 @@ from msgspec.structs import replace
 
 from actors.edge.backups.messages import ShippingStatus
 from actors.raft.apply.changes import ChangeBatch, size_of
-from storage.backup.segments import Frame, Segment, Uncommitted
+from storage.backup.segments import ChangeSet, Segment, Uncommitted
 
 BACKLOG_BYTES_MAX: Final = 64 << 20
 BACKLOG_BYTES_MIN: Final = 16 << 20
@@ -115,8 +115,8 @@ class LogEnd(NamedTuple):
     @classmethod
     def of(cls, last: Segment) -> LogEnd:
         """The end of a log with this last segment."""
-        revision, at = (last.frames[-1].revision, last.frames[-1].at) if last.frames else (-1, 0.0)
-        uncommitted = last.frames[-1].uncommitted if last.frames else None
+        revision, at = (last.change_sets[-1].revision, last.change_sets[-1].at) if last.change_sets else (-1, 0.0)
+        uncommitted = last.change_sets[-1].uncommitted if last.change_sets else None
         return cls(last.number, last.cluster_id, last.term, revision, last.awaits_base, last.index, at, uncommitted)
 
 
@@ -147,7 +147,7 @@ class RecoveryPoint:
 class _Waiting(NamedTuple):
     """A frame in the backlog, with the time at which it was cut and its size in memory."""
 
-    frame: Frame
+    frame: ChangeSet
     since: float
     size: int
 
@@ -165,9 +165,9 @@ class Backlog:
         """When the oldest frame was cut; inf without one."""
         return self._waiting[0].since if self._waiting else inf
 
-    def gap(self, at: float, after: int, revision: int) -> Frame:
+    def gap(self, at: float, after: int, revision: int) -> ChangeSet:
         """A gap in place of the frames. It is dated like the oldest, so that a restore to any later time warns."""
-        return _gap(self._waiting[0].frame if self._waiting else Frame(at, after, revision), after, revision, at)
+        return _gap(self._waiting[0].frame if self._waiting else ChangeSet(at, after, revision), after, revision, at)
 
     def earliest_at(self) -> float:
         """The time of day from which a restore may need these frames; inf without one."""
@@ -186,7 +186,7 @@ class Backlog:
         frames = (waiting.frame for waiting in self._waiting)
         return next((frame.after for frame in frames if frame.kind == "changes" and frame.after > revision), 0)
 
-    def add(self, frame: Frame, now: float) -> None:
+    def add(self, frame: ChangeSet, now: float) -> None:
         """Add the next frame. If the backlog grows too large, one gap takes the place of its oldest frames."""
         self._waiting.append(_Waiting(frame, now, FRAME_BYTES + size_of(frame.changes, frame.changes.values())))
         self.size += self._waiting[-1].size
@@ -202,7 +202,7 @@ class Backlog:
         while self._waiting and self._waiting[0].frame.revision <= up_to:
             self._pop()
 
-    def following(self, revision: int) -> list[Frame]:
+    def following(self, revision: int) -> list[ChangeSet]:
         """The oldest frames, as many as fit into one segment but at least one, if they lead on from this revision.
 
         The result is empty if the backlog is empty, begins with a gap, or begins after that revision.
@@ -220,9 +220,9 @@ class Backlog:
         return self._waiting.popleft()
 
 
-def _gap(first: Frame, after: int, revision: int, at: float = inf) -> Frame:
+def _gap(first: ChangeSet, after: int, revision: int, at: float = inf) -> ChangeSet:
     """A gap between two revisions, dated like `first`, the oldest frame that it replaces, but no later than `at`."""
-    return Frame(min(at, first.at), after, revision, kind="break", is_undated=first.is_undated, since=first.since)
+    return ChangeSet(min(at, first.at), after, revision, kind="break", is_undated=first.is_undated, since=first.since)
 
 
 class Shipping:
@@ -261,7 +261,7 @@ class Shipping:
         """When `_wanted` next moves up to the latest cut, which happens once in every --ship-every."""
         self._is_asked = False
         """Whether `hurry` has asked this server to ship even as a follower."""
-        self._recalled: list[Frame] | None = None
+        self._recalled: list[ChangeSet] | None = None
         """What the history has after the log's end; None until it was asked."""
         self._sending: Segment | None = None
         """The segment that is being uploaded. A retry sends it unchanged, because on a target that ignores the
@@ -308,7 +308,7 @@ class Shipping:
             # changes are due half a cut's interval early. A gap is always due at once, because it needs a new base.
             self._wanted, self._due_at = cut.revision, now + self._every_s - min(self._every_s, 1.0) / 2
 
-    def _dated(self, before: ChangeBatch, cut: ChangeBatch) -> list[Frame]:
+    def _dated(self, before: ChangeBatch, cut: ChangeBatch) -> list[ChangeSet]:
         """The frames of a cut, marked if their changes may be older than they seem (rule 1)."""
         # The new frames hold what was committed after `since`. If that is long ago, their own time says too little.
         since = self._complete_at
@@ -443,7 +443,7 @@ class Shipping:
         if end is not None and not server.doubt:
             # If the log is empty or another cluster's, the gap leads from revision 0. Unless the log is empty, the gap
             # is undated, because after a recovery it stands for all that the survivor had not shipped, of any age.
-            frame = Frame(server.at, 0, server.revision, kind="break", is_undated=end.number > 0)
+            frame = ChangeSet(server.at, 0, server.revision, kind="break", is_undated=end.number > 0)
             if end.cluster_id == server.cluster_id:
                 # In this cluster's own log, the gap is dated like the oldest frame that is missing.
                 frame = self.backlog.gap(server.at, max(end.revision, 0), server.revision)
@@ -531,7 +531,7 @@ class Shipping:
         self._number, self._shipped, self._awaited_base = number, revision, awaits_base
         self.backlog.drop(revision)
 
-    def _replace_backlog(self, now: float, frame: Frame) -> None:
+    def _replace_backlog(self, now: float, frame: ChangeSet) -> None:
         since = min(now, self.backlog.since)
         self.backlog.drop()
         self.backlog.add(frame, since)

@@ -37,7 +37,7 @@ from storage.backup.replay import Scratch
 from storage.backup.target import in_thread
 from storage.kv.messages.keys import key_bytes
 from storage.kv.messages.protocol import Page, decode_result, list_keys
-from storage.kv.state.records import is_lock, key_value
+from storage.kv.state.stored_values import is_lock, key_value
 from transport.protocol import LINEARIZABLE, STALE
 from transport.version import __version__
 

@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from actors.shared.origin import TERMS
-from storage.backup.segments import Frame, Segment, Uncommitted
+from storage.backup.segments import ChangeSet, Segment, Uncommitted
 
 if TYPE_CHECKING:
     from actors.edge.backups.shipping import LogEnd
@@ -71,7 +71,7 @@ def next_segment(end: LogEnd, preview: Preview) -> Segment | NoSegment:
     return _segment_after(end, replace(frames[0], is_undated=True, uncommitted=label), own_term)
 
 
-def _segment_after(end: LogEnd, frame: Frame, own_term: int) -> Segment:
+def _segment_after(end: LogEnd, frame: ChangeSet, own_term: int) -> Segment:
     # No leader continues a log that ends in a higher term than its own, and TERMS is more elections than a cluster ever
     # holds. So if the old cluster returns after all, its leader starts again from a full backup.
     unreachable_term = own_term + TERMS

@@ -22,7 +22,7 @@ from storage.backup.restorable_machine import RestorableMachine
 from storage.kv.messages.keys import ALL_KEYS, key_bytes, key_text
 from storage.kv.messages.protocol import LIST_BYTES_MAX
 from storage.kv.state.keyspace import Keyspace
-from storage.kv.state.records import deadline_of, key_value, record_of, value_of
+from storage.kv.state.stored_values import deadline_of, key_value, stored_of, value_of
 from storage.state_machine import machine_error_text
 from transport.telemetry.logs import logger
 
@@ -49,7 +49,7 @@ class BackupView:
     def __init__(self, keys: Keyspace) -> None:
         self._revision, self._time_ms = keys.revision, keys.time_ms
         # In this copy, a job's claim has the time that it has left, because another cluster's log has another time.
-        self._records = keys.records.for_backup(keys.time_ms)
+        self._records = keys.stored_values.for_backup(keys.time_ms)
         self._leases = keys.leases.of_key.copy()
         self._sweeps = [*keys.sweeps]
 
@@ -86,7 +86,7 @@ class BackupView:
         """
         lease, fields = self._leases[key], key_value(key, record, with_value=False)
         fields.lease = lease.id if lease.ends_ms > self._time_ms else 0
-        return record_of(fields, deadline_of(record))
+        return stored_of(fields, deadline_of(record))
 
 
 class StateView:

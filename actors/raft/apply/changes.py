@@ -21,10 +21,10 @@ from typing import Final
 
 from msgspec import Struct
 
-from storage.backup.segments import Frame
+from storage.backup.segments import ChangeSet
 from storage.kv.state.history import CHANGE_BYTES
 from storage.kv.state.keyspace import Keyspace
-from storage.kv.state.records import lease_of
+from storage.kv.state.stored_values import lease_of
 from transport.wire import message
 
 LOOKED_UP_BYTES: Final = 1 << 20
@@ -84,7 +84,7 @@ class Preview(Struct, frozen=True):
     last_term: int
     last_index: int
     last_write: LastWrite
-    frames: list[Frame]
+    frames: list[ChangeSet]
 
 
 class ChangeBatch(Struct, frozen=True):
@@ -115,7 +115,7 @@ class ChangeBatch(Struct, frozen=True):
     differences: int = 0
     at: float = 0.0
     revision: int = 0
-    frames: list[Frame] = []
+    frames: list[ChangeSet] = []
     applied_index: int = 0
     is_behind: bool = False
     is_loading: bool = False
@@ -132,7 +132,7 @@ class ChangeCapture:
 
     def __init__(self, wall_time: Callable[[], float], hurry: Callable[[], object]) -> None:
         self._wall_time, self._hurry = wall_time, hurry
-        self._tail: list[Frame] = []
+        self._tail: list[ChangeSet] = []
         """The last changes of a store that a restore has replaced. They wait here for the next cut."""
         self.differences, self._differs = 0, False
 
@@ -144,11 +144,11 @@ class ChangeCapture:
         self.differences += differs and not self._differs
         self._differs = differs
 
-    def cut(self, keys: Keyspace, asked: ChangeBatchRequest) -> list[Frame]:
+    def cut(self, keys: Keyspace, asked: ChangeBatchRequest) -> list[ChangeSet]:
         """The frames from the revision `asked.after` up to the present, or one break if that is None."""
         after = asked.after
         if after is None:
-            frames = [Frame(self._wall_time(), 0, keys.revision, kind="break")]
+            frames = [ChangeSet(self._wall_time(), 0, keys.revision, kind="break")]
         elif asked.is_recall:
             return [*islice(self._frames(keys, after, asked), 1)]
         elif self._tail and self._tail[0].after == after:
@@ -167,12 +167,12 @@ class ChangeCapture:
         self._tail = [*self._frames(keys, after, asked)]
         self._hurry()
 
-    def _frames(self, keys: Keyspace, after: int, asked: ChangeBatchRequest) -> Iterator[Frame]:
+    def _frames(self, keys: Keyspace, after: int, asked: ChangeBatchRequest) -> Iterator[ChangeSet]:
         """Yield the frames after a revision, with a break where the history is missing or too large."""
         # `known` is the revision at which the next frame begins. The history reaches back only to `held_floor`.
         at, known = self._wall_time(), max(after, keys.history.held_floor)
         if after < known:
-            yield Frame(at, after, known, kind="break")
+            yield ChangeSet(at, after, known, kind="break")
         changes: dict[bytes, bytes | None] = {}
         # `size` is that of `changes`, the frame being filled. `room` is what the earlier frames have left of the limit.
         size, room, frame_bytes = 0, asked.bytes_max, asked.frame_bytes
@@ -183,26 +183,26 @@ class ChangeCapture:
             # shipped already, and the rest can be recalled, so a break is better than a long search.
             room = min(room, LOOKED_UP_BYTES)
         # A step is the changes of one revision, or of several that take at most half a frame, as records by key.
-        for revision, step in keys.history.steps(known, keys.records, frame_bytes // 2, asked.until):
+        for revision, step in keys.history.steps(known, keys.stored_values, frame_bytes // 2, asked.until):
             # A key that changes again replaces its earlier record in the frame, so it counts only once.
             again = step.keys() & changes.keys()
             size += size_of(step, step.values()) - size_of(again, map(changes.get, again))
             changes |= step
             if size > room:
-                yield Frame(at, known, keys.revision, kind="break")
+                yield ChangeSet(at, known, keys.revision, kind="break")
                 return
             # The frame is full, or has reached the revision at which a recall ends.
             is_complete = size >= frame_bytes or 0 < asked.until <= revision
             # A frame must not end in the middle of a large delete. A restore would have to finish that delete, and what
             # is left of it is known exactly only for the present, which the last frame reports.
             if is_complete and revision < keys.revision and not keys.spans_being_deleted(revision):
-                yield Frame(at, known, revision, changes, _ttls_ms(keys, changes.values()), [], keys.time_ms)
+                yield ChangeSet(at, known, revision, changes, _ttls_ms(keys, changes.values()), [], keys.time_ms)
                 known, changes, size, room = revision, {}, 0, room - size
         # The last frame ends at the present, so it can take the leases and the sweeps from the store as it is.
         if known < keys.revision:
             leases = keys.leases.of_key
             ttls_ms = {leases[key].id: leases[key].ttl_ms for key in changes.keys() & leases.keys()}
-            yield Frame(at, known, keys.revision, changes, ttls_ms, [*keys.sweeps], keys.time_ms)
+            yield ChangeSet(at, known, keys.revision, changes, ttls_ms, [*keys.sweeps], keys.time_ms)
 
 
 def size_of(keys: Collection[bytes], records: Iterable[bytes | None]) -> int:

@@ -201,7 +201,7 @@ class BackgroundScheduler:
         return min(COMMAND_PAUSE * self._commands + READ_PAUSE * reads, LONGEST_PAUSE)
 
     def _key_count(self) -> int:
-        return 0 if self._applier.store is None else len(self._applier.store.keyspace.records)
+        return 0 if self._applier.store is None else len(self._applier.store.keyspace.stored_values)
 
     def _lagging(self, now: float) -> list[str]:
         """The followers for which the next step waits. The longer it has waited, the fewer they are:

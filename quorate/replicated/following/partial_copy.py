@@ -28,8 +28,8 @@ from quorate.replicated.transactions.transaction import prefix_end
 from storage.kv.messages.commit_protocol import Fetch, Fetched, OffsetPage, PageRequest, Range, Rows
 from storage.kv.messages.keys import ALL_KEYS, Span, key_bytes, key_text
 from storage.kv.state.history import LEFT_OUT, KeyChange
-from storage.kv.state.records import deadline_of, value_of
 from storage.kv.state.sorted_map import HotMap
+from storage.kv.state.stored_values import deadline_of, value_of
 
 ANSWERED_BYTES_MAX: Final = 256 << 10
 """The limit for a copy's `answers`."""

@@ -28,7 +28,7 @@ from storage.kv.messages.commit_protocol import (
 from storage.kv.messages.keys import key_bytes, key_text
 from storage.kv.messages.protocol import Changed, decode_result, encode
 from storage.kv.state.indexes import AT_ONCE_ROWS
-from storage.kv.state.records import value_of
+from storage.kv.state.stored_values import value_of
 from storage.kv.store import KeyValueStore
 from storage.levels import LEVEL
 
@@ -41,7 +41,7 @@ def finish_builds(store: KeyValueStore) -> None:
     """
     keys = store.keyspace
     while keys.indexes.building:
-        keys.indexes.step(keys.records, 1_000)  # This is the number of rows in a step. Any size would do.
+        keys.indexes.step(keys.stored_values, 1_000)  # This is the number of rows in a step. Any size would do.
 
 
 class StoreSource:
@@ -63,7 +63,7 @@ class StoreSource:
 
     def get(self, key: str) -> bytes | None:
         """The value of a key, or None."""
-        record = self.store.keyspace.record(key_bytes(key))
+        record = self.store.keyspace.stored(key_bytes(key))
         return record and value_of(record)
 
     def page(self, start: str, end: str, reverse: bool, limit: int, /) -> Rows:

@@ -40,9 +40,9 @@ from storage.kv.messages.etcd_protocol import EtcdError, KeyValue, ResponseHeade
 from storage.kv.messages.keys import KEY_BYTES_MAX, Span, is_one_key, span_of
 from storage.kv.messages.protocol import LIST_BYTES_MAX, LIST_LIMIT_MAX, NUMBER_MAX, TXN_ANSWER_BYTES_MAX
 from storage.kv.state.keyspace import Keyspace, PendingDelete
-from storage.kv.state.leases import LEASES_MAX, LeaseRecord
-from storage.kv.state.records import REVISION_MAX
+from storage.kv.state.leases import LEASES_MAX, LeaseState
 from storage.kv.state.restoring import restores_of
+from storage.kv.state.stored_values import REVISION_MAX
 from storage.levels import ENTRY_STEPS_LEVEL, SCHEDULER_LEVEL
 from transport import frozen_texts
 
@@ -56,8 +56,8 @@ STEP_VALUE_BYTES_MAX: Final = 8 << 20
 """From level 7 on, a step of a delete ends with the key at which its values reach this size. Each deleted value is
 decompressed, and stays so in the history, so a delete takes memory before it frees any."""
 _SHARED_BYTES: Final = 17 << 10
-"""A record of this size does not count towards that limit. The store has not compressed it, so the history shares the
-same bytes."""
+"""A stored value of this size does not count towards that limit. The store has not compressed it, so the history shares
+the same bytes."""
 STEP_KEYS_MIN: Final = min(
     TXN_ANSWER_BYTES_MAX // (DELETED_KEY_WEIGHT * KEY_BYTES_MAX), STEP_VALUE_BYTES_MAX // _SHARED_BYTES
 )
@@ -76,7 +76,7 @@ def sweeps_max(level: int) -> int:
 class EtcdKv:
     """Answers etcd's requests on one store. revoke: the store's function that ends a lease at once."""
 
-    def __init__(self, keys: Keyspace, revoke: Callable[[LeaseRecord], None]) -> None:
+    def __init__(self, keys: Keyspace, revoke: Callable[[LeaseState], None]) -> None:
         self.keys = keys
         self._end_lease = revoke
         self._handlers: dict[type, Callable[[Any], etcd.Result]] = {
@@ -104,7 +104,7 @@ class EtcdKv:
 
     def read(self, query: etcd.Query) -> etcd.Result:
         """The result of a query."""
-        if not self.keys.has_versions:  # Records have etcd's versions only from level 2 on.
+        if not self.keys.has_versions:  # Stored values have etcd's versions only from level 2 on.
             return etcd.Refusal(*etcd.LEVEL_TOO_LOW)
         # etcd has no revision 0, and a query cannot raise the revision. So the gateway answers this refusal with a
         # command, and asks again. A request for deadlines is Quorate's own, and works at revision 0.
@@ -129,8 +129,8 @@ class EtcdKv:
         keys = self.keys
         rules.check_put(put, keys.value_bytes_max)
         check_lease(keys, put.lease)
-        record = keys.record(put.key) if put.prev_kv or put.ignore_value or put.ignore_lease else None
-        before = None if record is None else keys.key_value(put.key, record)
+        stored = keys.stored(put.key) if put.prev_kv or put.ignore_value or put.ignore_lease else None
+        before = None if stored is None else keys.key_value(put.key, stored)
         value, lease = value_and_lease(put, before)
         if keys.indexes.of_table:  # This is empty unless some table has an index.
             check_unique(keys, {put.key: value})
@@ -158,7 +158,7 @@ class EtcdKv:
             # The delete needs a sweep, so it has to wait until another has ended. Clients of every release ask again.
             return etcd.DeleteStep(etcd.DeleteRangeResponse(self._header()), start)
         before = [keys.key_value(*pair) for pair in doomed.items()] if request.prev_kv else []
-        keys.remove_records(keys.revision + 1, doomed)
+        keys.remove_stored(keys.revision + 1, doomed)
         deleted = len(doomed)
         # Overdue items may lie anywhere in the range, also in the part that is done, so their sweep covers all of it.
         if keys.may_have_items_due(span) and can_add_sweep:
@@ -175,19 +175,19 @@ class EtcdKv:
         if keys.has_items_due:  # The sweep must last until the overdue items in its range have been dropped.
             return
         visited, following = self._step(sweep[:2], keys.indexes.step_limit(), with_values=False, most=most)
-        keys.remove_records(keys.revision + 1, {key: old for key, old in visited.items() if sweep.takes(key, old)})
+        keys.remove_stored(keys.revision + 1, {key: old for key, old in visited.items() if sweep.takes(key, old)})
         # Note the range of this step, so that a fetch at an earlier revision can tell that it was half deleted then.
         keys.note_step(sweep._replace(end=following or sweep.end))
         del keys.sweeps[0]
         if following:
             # From level 8 on it goes to the end of the list, so that a small delete does not wait for a large one.
-            takes_turns = keys.level >= SCHEDULER_LEVEL
-            keys.sweeps.insert(len(keys.sweeps) if takes_turns else 0, sweep._replace(start=following))
+            goes_last = keys.level >= SCHEDULER_LEVEL
+            keys.sweeps.insert(len(keys.sweeps) if goes_last else 0, sweep._replace(start=following))
 
     def _step(
         self, span: Span, room: int, *, with_values: bool, most: int = maxsize
     ) -> tuple[dict[bytes, bytes], bytes]:
-        """The records that one step of a delete visits, and the key after them if there is one.
+        """The stored values that one step of a delete visits, and the key after them if there is one.
 
         A step ends at the first of four limits: `most` keys, `room` for the index entries that go with those keys,
         STEP_VALUE_BYTES_MAX, and the size of an answer or of a watcher's frame. with_values: whether the answer has the
@@ -196,15 +196,15 @@ class EtcdKv:
         visited: dict[bytes, bytes] = {}
         size, most = 0, min(most, etcd.VISITS_MAX)
         value_room = STEP_VALUE_BYTES_MAX if self.keys.level >= ENTRY_STEPS_LEVEL and not with_values else maxsize
-        for key, record in self.keys.pairs(span):
-            size += DELETED_KEY_WEIGHT * len(key) + (len(record) if with_values else 0)
+        for key, stored in self.keys.pairs(span):
+            size += DELETED_KEY_WEIGHT * len(key) + (len(stored) if with_values else 0)
             if len(visited) >= most or room <= 0 or value_room <= 0 or size > TXN_ANSWER_BYTES_MAX:
                 return visited, key
-            visited[key] = record
-            if len(record) < _SHARED_BYTES:
-                value_room -= len(record)
+            visited[key] = stored
+            if len(stored) < _SHARED_BYTES:
+                value_room -= len(stored)
             if self.keys.indexes.of_table:
-                room -= self.keys.indexes.step_cost(key, record)
+                room -= self.keys.indexes.step_cost(key, stored)
         return visited, b""
 
     def _txn(self, request: etcd.TxnRequest) -> etcd.Result:
@@ -248,10 +248,10 @@ class EtcdKv:
         if request.range_end:
             raise EtcdError(etcd.INVALID_ARGUMENT, "quorate: a range is read in pages")
         self._check_read(request.key, request.revision)
-        record = self.keys.record(request.key, request.revision)
-        if record is None:
+        stored = self.keys.stored(request.key, request.revision)
+        if stored is None:
             return etcd.RangeResponse(self._header())
-        kv = self.keys.key_value(request.key, record, with_value=not request.keys_only)
+        kv = self.keys.key_value(request.key, stored, with_value=not request.keys_only)
         kvs = [kv] if rules.passes(request, kv) and not request.count_only else []
         return etcd.RangeResponse(self._header(), kvs, count=1)
 
@@ -264,16 +264,16 @@ class EtcdKv:
         needed, with_values = rules.keys_needed(request), rules.needs_values(request)
         kvs: list[KeyValue] = []
         size, following = 0, b""
-        for visits, (key, record) in enumerate(keys.page_pairs((max(start, query.start), end), revision)):
+        for visits, (key, stored) in enumerate(keys.page_pairs((max(start, query.start), end), revision)):
             if len(kvs) >= needed or visits >= LIST_LIMIT_MAX or size >= LIST_BYTES_MAX:
                 following = key
                 break
-            kv = keys.key_value(key, record, with_value=with_values)
+            kv = keys.key_value(key, stored, with_value=with_values)
             size += len(key) + len(kv.value)
             if rules.passes(request, kv):
                 kvs.append(kv)
-        # From the first page to the last, `note_page` keeps a frozen copy of the records, a *view*, so that the read
-        # can go on when the history drops its revision. A page for one key must not close that view, because the
+        # From the first page to the last, `note_page` keeps a frozen copy of the stored values, a *view*, so that the
+        # read can go on when the history drops its revision. A page for one key must not close that view, because the
         # gateway fetches the values of a long sorted range by such pages, one key after the other.
         if request.range_end:
             keys.note_page(revision, is_first=not query.start, has_next=bool(following) and len(kvs) < needed)
@@ -300,17 +300,19 @@ class EtcdKv:
         # This request follows the page that has listed its keys. Only the revision is checked, so any key will do.
         self._check_read(b"\0", request.revision, has_begun=True)
         if request.revision in keys.history.views:  # the history may have dropped this revision
-            records = keys.history.views.read(request.revision).get_all(request.keys)
+            stored_values = keys.history.views.read(request.revision).get_all(request.keys)
         else:
-            records = [keys.record(key, max(request.revision, 0)) for key in request.keys]
-        deadlines = [*map(keys.wall_deadline, records)]
+            stored_values = [keys.stored(key, max(request.revision, 0)) for key in request.keys]
+        deadlines = [*map(keys.wall_deadline, stored_values)]
         # Both give the time up to which reads hide overdue keys, then or now. It is 0 if there are no such keys.
         has_overdue = bool(keys.cutoffs.at(request.revision) if request.revision > 0 else keys.overdue_ms)
-        return etcd.DeadlinesResponse(self._header(), deadlines, keys.records.timed_count, keys.wall_ms, has_overdue)
+        return etcd.DeadlinesResponse(
+            self._header(), deadlines, keys.stored_values.timed_count, keys.wall_ms, has_overdue
+        )
 
     def _revisions(self, _: etcd.RevisionsRequest) -> etcd.Result:
-        # The history keeps a rough record of removals, its tombstones, for longer than the changes themselves. With
-        # those, a server can tell that a watch has missed nothing. So a watch may begin after `since`, where the
+        # The history keeps a rough stored value of removals, its tombstones, for longer than the changes themselves.
+        # With those, a server can tell that a watch has missed nothing. So a watch may begin after `since`, where the
         # tombstones begin. It is refused later, and only if a change of its own keys has been dropped.
         since = self.keys.history.tombstones.since
         return etcd.Revisions(self.keys.revision, max(self.keys.compacted, since + 1 if since else 0))

@@ -17,7 +17,7 @@ from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages.etcd_protocol import EtcdError, KeyValue, RangeRequest, SortOrder
 from storage.kv.messages.keys import KEY_BYTES_MAX, Span, key_text
 from storage.kv.messages.protocol import TXN_OPS_MAX, VALUE_BYTES_MAX, put_error
-from storage.kv.state.records import REVISION_MAX
+from storage.kv.state.stored_values import REVISION_MAX
 from transport import frozen_texts
 
 # These three are indexed by SortTarget, CompareTarget and CompareResult.

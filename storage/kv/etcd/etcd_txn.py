@@ -2,9 +2,9 @@
 
 1. All comparisons, nested ones too, see the state before the transaction. They choose the operations.
 2. The chosen operations are checked, and then done in order. Each sees what those before it did, because they change
-   the store's records at once. The revision, the history, the leases and the indexes follow only at the commit.
+   the store's stored values at once. The revision, the history, the leases and the indexes follow only at the commit.
 3. The keys that a transaction visits and the bytes of its answer are limited. If it exceeds a limit, or would put a
-   duplicate into a unique index, the records are changed back. That happens alike on every server.
+   duplicate into a unique index, the stored values are changed back. That happens alike on every server.
 4. A read at a given revision is checked but left empty, and the gateway fills it in (actors/web/etcd/store_client.py).
    Servers keep different amounts of history. But they all store the answer in the client's session, in case the command
    is sent again, so that answer must not depend on the history.
@@ -22,7 +22,7 @@ from storage.kv.messages.etcd_protocol import EtcdError, KeyValue, ResponseHeade
 from storage.kv.messages.keys import span_of
 from storage.kv.messages.protocol import TXN_ANSWER_BYTES_MAX
 from storage.kv.state.keyspace import Keyspace, PendingDelete
-from storage.kv.state.records import next_record, value_of
+from storage.kv.state.stored_values import next_stored, value_of
 from storage.kv.tables.unique import why_duplicate
 from storage.levels import SCHEDULER_LEVEL
 from transport import frozen_texts
@@ -79,7 +79,7 @@ class EtcdTransaction:
         self._sweeps: list[PendingDelete] = []
         """The pending deletes that the commit adds to the store, for the reason that `_delete` gives."""
         self._changes: list[tuple[bytes, bytes | None, bytes | None, int]] = []
-        """For each change: the key, its records before and after, and its lease."""
+        """For each change: the key, its stored values before and after, and its lease."""
         self._visits = 0
         self._bytes = 0
 
@@ -106,9 +106,9 @@ class EtcdTransaction:
 
     def _holds_for_key(self, compare: etcd.Compare) -> bool:
         keys, with_value = self._keys, compare.target == etcd.CompareTarget.VALUE
-        record = keys.record(compare.key)
+        stored = keys.stored(compare.key)
         return rules.holds(
-            compare, () if record is None else [keys.key_value(compare.key, record, with_value=with_value)]
+            compare, () if stored is None else [keys.key_value(compare.key, stored, with_value=with_value)]
         )
 
     def _update(self, put: etcd.PutRequest) -> etcd.TxnResponse:
@@ -134,7 +134,7 @@ class EtcdTransaction:
         """Raise EtcdError for an operation that cannot succeed. As in etcd, all puts are checked before the ranges."""
         for op in ops:
             if isinstance(op, etcd.PutRequest):
-                if (op.ignore_value or op.ignore_lease) and self._keys.record(op.key) is None:
+                if (op.ignore_value or op.ignore_lease) and self._keys.stored(op.key) is None:
                     raise EtcdError(*etcd.KEY_NOT_FOUND)
                 check_lease(self._keys, op.lease)
         for op in ops:
@@ -157,13 +157,13 @@ class EtcdTransaction:
 
     def _put(self, put: etcd.PutRequest) -> etcd.PutResponse:
         keys = self._keys
-        before = keys.record(put.key)
+        before = keys.stored(put.key)
         old = None if before is None else keys.key_value(put.key, before, with_value=put.prev_kv or put.ignore_value)
         value, lease = value_and_lease(put, old)
         self._spend(1, len(old.value) if old else 0)
-        record = next_record(before, keys.revision + 1, value, lease)
-        keys.records.put(put.key, record)
-        self._changes.append((put.key, before, record, lease))
+        stored = next_stored(before, keys.revision + 1, value, lease)
+        keys.stored_values.put(put.key, stored)
+        self._changes.append((put.key, before, stored, lease))
         return etcd.PutResponse(self._header(), old if put.prev_kv else None)
 
     def _range(self, request: etcd.RangeRequest) -> etcd.RangeResponse:
@@ -178,7 +178,7 @@ class EtcdTransaction:
         kvs = [*self._read(request, with_values=request.prev_kv)]
         # A deleted key counts DELETED_KEY_WEIGHT times, and `_read` has already counted it once.
         self._spend(0, (DELETED_KEY_WEIGHT - 1) * sum(len(kv.key) for kv in kvs))
-        self._changes += [(kv.key, self._keys.records.delete(kv.key), None, 0) for kv in kvs]
+        self._changes += [(kv.key, self._keys.stored_values.delete(kv.key), None, 0) for kv in kvs]
         span = span_of(request.key, request.range_end)
         if self._keys.may_have_items_due(span):
             # A delayed or claimed item is hidden from its deadline until a step moves it to its queue, so it would
@@ -220,9 +220,9 @@ class EtcdTransaction:
     def _undo(self) -> None:
         for key, before, _, _ in reversed(self._changes):
             if before is None:
-                self._keys.records.delete(key)
+                self._keys.stored_values.delete(key)
             else:
-                self._keys.records.put(key, before)
+                self._keys.stored_values.put(key, before)
 
     def _commit(self) -> None:
         """Raise the revision if a key has changed, and tell the history, the leases and the indexes of the changes."""
@@ -233,7 +233,7 @@ class EtcdTransaction:
         for key, before, after, lease in self._changes:
             keys.history.add(keys.revision, key, before, after)
             keys.leases.attach(key, lease)
-        keys.indexes.note_all(keys.records, [change[:3] for change in self._changes])
+        keys.indexes.note_all(keys.stored_values, [change[:3] for change in self._changes])
 
 
 def _operations(branch: _Branch) -> Iterator[etcd.Operation]:

@@ -37,7 +37,7 @@ from storage.kv.messages.protocol import (
     txn,
     txn_error,
 )
-from transport.frozen_texts import MSGSPEC_AT_OP, MSGSPEC_AT_TEST, MSGSPEC_NO_OP, MSGSPEC_PLACE
+from transport.frozen_texts import MSGSPEC_AT_OP, MSGSPEC_AT_TEST, MSGSPEC_NO_OP, MSGSPEC_POSITION
 from transport.util.text import decoded_text, escaped, odd_character, shortened
 
 
@@ -146,7 +146,7 @@ def _explained(error: str, text: str) -> str:
     A syntax error gets a line and a column in place of its "(byte 17)". An error about the field `op` or `test` gets
     the list of the valid words.
     """
-    if found := re.search(MSGSPEC_PLACE, error):
+    if found := re.search(MSGSPEC_POSITION, error):
         before = text.encode()[: int(found[1])].decode(errors="ignore")
         line, column = before.count("\n") + 1, len(before) - before.rfind("\n")
         odd = odd_character(text[len(before) :])  # This is advice about a curly quote or the like there, or else "".

@@ -41,7 +41,7 @@ ROOT: Final = "replicated/"
 KEY_COUNTERS: Final = ".keys/"
 CHANGES: Final = "~changes/"
 INDEXES: Final = "~index/"
-KEY_BLOCKS: Final = "~keys/"
+KEY_RANGES: Final = "~keys/"
 QUEUES: Final = "~queue/"
 SCHEDULES: Final = "~schedule/"
 RESERVATIONS_KEY: Final = "~turns"
@@ -68,7 +68,7 @@ _IN_RAW_INSTANCE: Final = re.compile(_INSTANCE.encode()).match
 is_class_end: Final = re.compile(f"{ROOT}[^/]+0").fullmatch
 """Matches the end of the range that holds all instances of a class. "0" is the character after "/"."""
 
-match_place: Final = re.compile(
+match_table: Final = re.compile(
     rb"(?P<class>replicated/[^/]+/)[^/]+/(?:"
     rb"(?P<folder>~queue|~schedule|~index|~changes|~keys|\.keys)/(?P<served>[^/~][^/]*)(?P<state>/[a-z]+/|/last\Z)?"
     rb"|(?P<table>[^/~.][^/]*)/"
@@ -203,7 +203,7 @@ def is_last_id_key(key: str) -> bool:
 # them out by itself. The tests with `in` below only spare most keys the slower match.
 
 _COUNTER: Final = re.compile(rf"({_INSTANCE})\.keys/([^/]+)".encode()).fullmatch
-_BLOCK: Final = re.compile(f"{_INSTANCE}~keys/".encode()).match
+_KEY_RANGE: Final = re.compile(f"{_INSTANCE}~keys/".encode()).match
 
 
 def is_counter(key: bytes) -> bool:
@@ -211,15 +211,15 @@ def is_counter(key: bytes) -> bool:
     return b"/.keys/" in key and _COUNTER(key) is not None
 
 
-def is_block(key: bytes) -> bool:
+def is_key_range(key: bytes) -> bool:
     """Whether this key has the keys that one process has reserved."""
-    return b"/~keys/" in key and _BLOCK(key) is not None
+    return b"/~keys/" in key and _KEY_RANGE(key) is not None
 
 
-def blocks_of(key: str) -> str:
+def key_ranges_of(key: str) -> str:
     """For a counter of `Table.add`, the prefix of its blocks; "" for any other key."""
     found = _COUNTER(key.encode()) if "/.keys/" in key else None
-    return f"{found[1].decode()}{KEY_BLOCKS}{found[2].decode()}/" if found else ""
+    return f"{found[1].decode()}{KEY_RANGES}{found[2].decode()}/" if found else ""
 
 
 # --- indexes and shapes -----------------------------------------------------------------------------------------------

@@ -30,9 +30,9 @@ of such a job ends in a *tag*, `.key=DIGEST`, and a *locator* in the store says 
 keeps the locator current, so every move of such a job is reported to that class. A test for TAG_BYTE, the "=", comes
 first, because it quickly rules out the items without a tag.
 
-A key is *overdue* from its deadline until it is removed. `keys.record` and `keys.visible` hide overdue keys, so they
-say what a consumer can have. `keys.records` shows them, so it says whether a key is free to be written. A change is
-made at `keys.revision + 1`, which then becomes the store's revision.
+A key is *overdue* from its deadline until it is removed. `keys.stored` and `keys.visible` hide overdue keys, so they
+say what a consumer can have. `keys.stored_values` shows them, so it says whether a key is free to be written. A change
+is made at `keys.revision + 1`, which then becomes the store's revision.
 """
 
 import re
@@ -58,8 +58,8 @@ from storage.kv.messages.layout import QUEUES, WAITING_KEY, instance_of, is_queu
 from storage.kv.messages.protocol import LIST_BYTES_MAX, Failed, shown
 from storage.kv.state.deadlines import EXPIRY_MAX_MS, is_waiting_item
 from storage.kv.state.keyed_jobs import TAG_BYTE, JobsOfKey
-from storage.kv.state.records import deadline_of, value_of
 from storage.kv.state.restoring import restores_of
+from storage.kv.state.stored_values import deadline_of, value_of
 from storage.levels import JOB_KEYS_LEVEL
 from transport import frozen_texts
 from transport.util.decoding import UNDECODABLE
@@ -191,16 +191,16 @@ def claims_error(claims: Sequence[Claim]) -> Failed | None:
     return Failed("bad_request", frozen_texts.BAD_CLAIM.format(*limits))
 
 
-def make_ready(keys: Keyspace, revision: int, key: bytes, record: bytes) -> None:
+def make_ready(keys: Keyspace, revision: int, key: bytes, stored: bytes) -> None:
     """Put a delayed or claimed item, which was due and has been removed, into its queue.
 
     An item is dropped instead if its queue is being deleted or replaced, or if its job was cancelled while it ran.
-    `key` and `record` are those that the item had.
+    `key` and `stored` are those that the item had.
     """
     parts = WAITING_KEY.match(key)
     assert parts is not None
     instance, field, state = parts.groups()
-    if any(delete.takes(key, record) for delete in keys.sweeps):
+    if any(delete.takes(key, stored) for delete in keys.sweeps):
         return  # Under a new key and revision, the item would escape the large delete.
     plan = restores_of(keys).replacing.get(instance)
     if plan and plan.phase == "rows":
@@ -214,9 +214,9 @@ def make_ready(keys: Keyspace, revision: int, key: bytes, record: bytes) -> None
     if may_have_job_key and _drop_if_cancelled(keys, revision, queue, key):
         return
     if key.startswith(_held_back_prefix(queue)):
-        _put_ready(keys, revision, queue, name, value_of(record))  # No item is held back twice in a row.
+        _put_ready(keys, revision, queue, name, value_of(stored))  # No item is held back twice in a row.
     else:
-        _enqueue(keys, revision, queue, name, value_of(record))
+        _enqueue(keys, revision, queue, name, value_of(stored))
     if may_have_job_key and was_claimed:
         jobs = JobsOfKey.of(keys, queue, key)
         if jobs:  # Tell the locator that the claim has run out.
@@ -238,7 +238,7 @@ def queues_holding_back(keys: Keyspace, instance: str) -> Iterator[str]:
     start, end = prefix_span(folder)
     # Each round finds the next queue by its first key, and then skips the rest of that queue's keys.
     for _ in range(_QUEUES_MAX):
-        first_key, _ = next(keys.records.pairs(start, end), (None, None))
+        first_key, _ = next(keys.stored_values.pairs(start, end), (None, None))
         if first_key is None:
             return
         field = first_key[len(folder) :].partition(b"/")[0] + b"/"
@@ -278,14 +278,14 @@ def _hold_back(keys: Keyspace, revision: int, queue: str, name: ItemName, value:
     """
     prefix = _held_back_prefix(queue)
     span = prefix_span(prefix)
-    _, last_record = next(keys.records.pairs(*span, reverse=True), (b"", None))
-    held_count = keys.records.count(*span)
+    _, last_stored = next(keys.stored_values.pairs(*span, reverse=True), (b"", None))
+    held_count = keys.stored_values.count(*span)
     # The revision and the count make the token, so the items sort in the order in which they came.
     key = b"%s%019d%05d/%s" % (prefix, revision, held_count, str(name).encode())
-    if held_count >= HELD_BACK_MAX or len(key) > KEY_BYTES_MAX or keys.records.get(key):
+    if held_count >= HELD_BACK_MAX or len(key) > KEY_BYTES_MAX or keys.stored_values.get(key):
         return False
     # The item must not become due before those that are ahead of it.
-    _put_waiting(keys, revision, queue, key, value, max(until_ms, deadline_of(last_record)))
+    _put_waiting(keys, revision, queue, key, value, max(until_ms, deadline_of(last_stored)))
     return True
 
 
@@ -314,7 +314,7 @@ def _end_and_renew(keys: Keyspace, claim: Claim) -> list[str]:
         if held is None:
             lost.append(ending.claim)
             continue
-        key, record = held
+        key, stored = held
         keys.remove(revision, key)
         may_have_job_key = TAG_BYTE in key
         runs_again = ending.how in ("retry", "give_back")
@@ -325,7 +325,7 @@ def _end_and_renew(keys: Keyspace, claim: Claim) -> list[str]:
         if ending.how != "done":
             token, _, name = key[len(prefix.encode()) :].partition(b"/")
             new_name = _put_unfinished(
-                keys, revision, claim.queue, ending, (token, _name_in(keys, name), value_of(record))
+                keys, revision, claim.queue, ending, (token, _name_in(keys, name), value_of(stored))
             )
         # Tell the locator that the claim has ended. If the next job with the same job key has had to wait for this
         # claim, that job now returns to the queue.
@@ -343,23 +343,23 @@ def _end_and_renew(keys: Keyspace, claim: Claim) -> list[str]:
         if held is None:
             lost.append(renewal)
         else:
-            key, record = held
-            renewed[key] = record
-    for key, record in renewed.items():
-        keys.put(revision, key, value_of(record), deadline=keys.claim_deadline(claim.ttl_ms))
+            key, stored = held
+            renewed[key] = stored
+    for key, stored in renewed.items():
+        keys.put(revision, key, value_of(stored), deadline=keys.claim_deadline(claim.ttl_ms))
     return lost
 
 
 def _find_claim(keys: Keyspace, prefix: str, claim: str, *, may_be_token: bool) -> tuple[bytes, bytes] | None:
-    """The key and the record of a claim, or None if it no longer holds.
+    """The key and the stored value of a claim, or None if it no longer holds.
 
     A consumer that never got the answer to its `Claim` knows only the token, and not the full `TOKEN/NAME`.
     """
     if may_be_token and "/" not in claim:
         return _first(keys, f"{prefix}{claim}/")
     key = key_bytes(prefix + claim)
-    record = keys.record(key)
-    return (key, record) if record else None
+    stored = keys.stored(key)
+    return (key, stored) if stored else None
 
 
 def _put_unfinished(
@@ -380,7 +380,7 @@ def _put_unfinished(
     delayed_key = b"%s%s/%s" % (state_prefix(queue, "delayed").encode(), token, str(name).encode())
     if ending.how == "set_aside":
         _dead_letter(keys, revision, queue, name, value, ending.error)
-    elif is_delayed and len(delayed_key) <= KEY_BYTES_MAX and not keys.records.get(delayed_key):
+    elif is_delayed and len(delayed_key) <= KEY_BYTES_MAX and not keys.stored_values.get(delayed_key):
         _put_waiting(keys, revision, queue, delayed_key, value, keys.wall_ms + ending.delay_ms)
     else:
         _enqueue(keys, revision, queue, name, value)
@@ -394,7 +394,7 @@ def _dead_letter(keys: Keyspace, revision: int, queue: str, name: ItemName, valu
     keys.put(revision, key_bytes(key), value)
     reason_key = key_bytes(state_prefix(queue, "errors") + key[len(prefix) :])
     # An overdue key must not be written, so the item goes without its reason if somebody has left one there.
-    is_overdue = keys.records.get(reason_key) != keys.record(reason_key)
+    is_overdue = keys.stored_values.get(reason_key) != keys.stored(reason_key)
     if not is_overdue:
         keys.put(revision, reason_key, json.encode(DeadLetterReason(error, name.failures)))
 
@@ -410,15 +410,15 @@ def _take(keys: Keyspace, claim: Claim, items: dict[str, tuple[str, bytes]], roo
             break
         start = b"%s%s/" % (prefix, token.encode())  # The key of this token's claim begins so.
         # If the command was sent twice, the token has an item already, and gets the same one again.
-        item = next(keys.records.pairs(*prefix_span(start)), None)
-        if item and keys.record(item[0]) is None:
+        item = next(keys.stored_values.pairs(*prefix_span(start)), None)
+        if item and keys.stored(item[0]) is None:
             continue  # Its claim has run out, and the item is about to return to the queue.
         if not item and is_free:
             item = _pop_ready(keys, revision, claim.queue, start)
         if not item:
             continue
-        key, record = item
-        value = value_of(record)
+        key, stored = item
+        value = value_of(stored)
         keys.put(revision, key, value, deadline=keys.claim_deadline(claim.ttl_ms))
         items[token] = key[len(prefix) :].decode(errors="replace"), value
         room -= len(key) + len(value)
@@ -426,26 +426,26 @@ def _take(keys: Keyspace, claim: Claim, items: dict[str, tuple[str, bytes]], roo
 
 
 def _pop_ready(keys: Keyspace, revision: int, queue: str, start: bytes) -> tuple[bytes, bytes] | None:
-    """Remove the first ready item that may be claimed, and return the key for its claim and its record.
+    """Remove the first ready item that may be claimed, and return the key for its claim and its stored value.
 
     start: the claim's key up to the item's name. The caller writes that key.
     """
     while ready := next(keys.visible.pairs(*prefix_span(key_bytes(queue))), None):
-        key, record = ready
+        key, stored = ready
         ready_name = _name_in(keys, key[len(queue.encode()) :])
         name = str(ready_name).encode()
         keys.remove(revision, key)
         jobs = JobsOfKey.of(keys, queue, name) if TAG_BYTE in name else None
         if jobs is None:
-            return start + name, record
+            return start + name, stored
         # A job with a key inherits the failures of the jobs that it has replaced. If another job of that key is
         # running, `claim_or_block` stores this one as a delayed item until then, and the loop tries the next item.
         failures, is_lost = jobs.inherited()
         name = str(
             ItemName(ready_name.place, max(ready_name.failures, failures), ready_name.is_lost or is_lost)
         ).encode()
-        if jobs.claim_or_block(revision, key, start + name, name, value_of(record)):
-            return start + name, record
+        if jobs.claim_or_block(revision, key, start + name, name, value_of(stored)):
+            return start + name, stored
     return None
 
 
@@ -480,7 +480,7 @@ def _put_ready(keys: Keyspace, revision: int, queue: str, name: ItemName, value:
     key = queue + text
     place = name.place and name.place.removesuffix(_tag_of(keys, name))
     # `place` now lacks the tag, so the rest of `text` is what a new key has to keep: the tag, failures and "~lost".
-    if not place or keys.records.get(key_bytes(key)):
+    if not place or keys.stored_values.get(key_bytes(key)):
         key = _key_at_end(keys, revision, queue, suffix=text[len(place) :])
     _put_waiting(keys, revision, queue, key_bytes(key), value, None)
 
@@ -501,7 +501,7 @@ def _key_at_end(keys: Keyspace, revision: int, prefix: str, suffix: str = "") ->
     """
     first, end = key_bytes(appended_key(prefix, revision, 0)), prefix_span(key_bytes(prefix))[1]
     # This is the last key that would sort at or after a plain append of this revision. Usually there is none.
-    last = next(keys.records.pairs(first, end, reverse=True), (b"",))[0]
+    last = next(keys.stored_values.pairs(first, end, reverse=True), (b"",))[0]
     # A key is a stem, the revision and a position. The stem is the prefix, unless a key already sorts after that.
     # `stem_after` then finds a longer stem, with which the new key comes last.
     stem, position = prefix, 0
@@ -516,4 +516,4 @@ def _key_at_end(keys: Keyspace, revision: int, prefix: str, suffix: str = "") ->
     if len((appended_key(stem, revision, position) + suffix).encode()) > KEY_BYTES_MAX:
         stem = prefix
     candidates = (appended_key(stem, revision, number) + suffix for number in count(position))
-    return next(key for key in candidates if not keys.records.get(key_bytes(key)))
+    return next(key for key in candidates if not keys.stored_values.get(key_bytes(key)))

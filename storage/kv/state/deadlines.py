@@ -1,4 +1,5 @@
-"""The deadline in a key's record: one integer of milliseconds, 0 for none. It is a stored format with three kinds.
+"""The deadline in a key's stored value: one integer of milliseconds, 0 for none. It is a stored format with three
+kinds.
 
     kind        which keys                stored as
     wall time   all but those below       the time since 1970

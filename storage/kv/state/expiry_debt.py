@@ -24,7 +24,7 @@ from typing import Final
 from storage.kv.state.deadlines import is_waiting_item
 from storage.kv.state.keyspace import Keyspace
 from storage.kv.state.overdue import EXPIRED_KEYS_MAX
-from storage.kv.state.records import deadline_of, revision_of, value_of
+from storage.kv.state.stored_values import deadline_of, revision_of, value_of
 
 _BYTES_PER_KEY: Final = 2_048
 """Removing this many bytes of a large row takes about as long as removing a small key."""
@@ -39,12 +39,12 @@ def pay_for_writes(keys: Keyspace, written: Iterable[bytes], after: int) -> None
     """
     jobs = rows = cost = 0
     for key in written:
-        if (record := keys.records.get(key)) and deadline_of(record) and revision_of(record) > after:
+        if (stored := keys.stored_values.get(key)) and deadline_of(stored) and revision_of(stored) > after:
             if is_waiting_item(key):  # It is a delayed or claimed item of a queue.
                 jobs += 1
             else:
                 rows += 1
-                cost += _removal_cost(keys, key, record)
+                cost += _removal_cost(keys, key, stored)
     _move_jobs(keys, jobs)
     # Each row costs at least 1, so `most=cost` lifts the limit on their number. That changes nothing if `cost` equals
     # `rows`, and the first test then saves the search in `_is_far_behind`.
@@ -53,22 +53,22 @@ def pay_for_writes(keys: Keyspace, written: Iterable[bytes], after: int) -> None
 
 def _is_far_behind(keys: Keyspace) -> bool:
     """Whether a row that was due _FAR_BEHIND_MS ago is still there."""
-    return bool(keys.records.timers.due_rows(max(0, keys.wall_ms - _FAR_BEHIND_MS), 1))
+    return bool(keys.stored_values.timers.due_rows(max(0, keys.wall_ms - _FAR_BEHIND_MS), 1))
 
 
 def _move_jobs(keys: Keyspace, owed: int) -> None:
     """Move up to `owed` overdue items to their queues."""
-    while owed > 0 and (due := keys.records.timers.due_item_count(keys.wall_ms)):
+    while owed > 0 and (due := keys.stored_values.timers.due_item_count(keys.wall_ms)):
         owed -= keys.expire_due(min(owed, due))  # This takes due items before any row, and returns their number.
 
 
 def _remove_rows(keys: Keyspace, owed: int, most: int) -> None:
     """Remove overdue rows, the oldest first, until their cost reaches `owed` or their number reaches `most`."""
-    while owed > 0 and (due := keys.records.timers.due_rows(keys.wall_ms, min(owed, most, EXPIRED_KEYS_MAX))):
+    while owed > 0 and (due := keys.stored_values.timers.due_rows(keys.wall_ms, min(owed, most, EXPIRED_KEYS_MAX))):
         most -= len(due)
         paid = []
         for key in due:
-            cost = _removal_cost(keys, key, keys.records.get(key) or b"")
+            cost = _removal_cost(keys, key, keys.stored_values.get(key) or b"")
             if cost <= owed or _rounds_up(owed, cost, keys.revision):
                 paid.append(key)
             if (owed := owed - cost) <= 0:
@@ -76,14 +76,14 @@ def _remove_rows(keys: Keyspace, owed: int, most: int) -> None:
         keys.settle(paid)  # This removes them.
 
 
-def _removal_cost(keys: Keyspace, key: bytes, record: bytes) -> int:
+def _removal_cost(keys: Keyspace, key: bytes, stored: bytes) -> int:
     """The work of removing a row, in small keys.
 
     Each index entry counts as one such key. If it counted for more, a commit to an indexed table would remove too many
     small keys. An index has one entry for the row, or one for each item if it indexes a list (`items_in`).
     """
-    entries = sum(index.items_in(value_of(record)) or 1 for index in keys.indexes.of_row(key))
-    return 1 + entries + len(record) // _BYTES_PER_KEY
+    entries = sum(index.items_in(value_of(stored)) or 1 for index in keys.indexes.of_row(key))
+    return 1 + entries + len(stored) // _BYTES_PER_KEY
 
 
 def _rounds_up(owed: int, cost: int, revision: int) -> bool:

@@ -1,7 +1,7 @@
 """Where the entries of ready indexes are kept, so that a hundred thousand small indexes cost little.
 
 An index is *ready* once its build has ended. Its *entries* are a sorted map with a key for each indexed value of each
-row. The value at such a key is a *stub*: a record without a value, which only tells the row's deadline.
+row. The value at such a key is a *stub*: a stored value without a value, which only tells the row's deadline.
 
 A sorted map is several objects. With a map for every index, the garbage collector would visit millions of objects in
 one pause, and a snapshot would have to copy every map in one turn. So only large and recently used indexes are *open*
@@ -28,9 +28,9 @@ from zlib import crc32
 from storage.chunk_stream import ChunkStream
 from storage.kv.state.map_snapshot import map_pieces, read_map
 from storage.kv.state.pages import report_damage
-from storage.kv.state.record_map import RecordMap
-from storage.kv.state.records import IS_TIMED, deadline_of, first_head, with_deadline
 from storage.kv.state.sorted_map import SortedMap
+from storage.kv.state.stored_values import IS_TIMED, deadline_of, first_head, with_deadline
+from storage.kv.state.value_map import ValueMap
 
 OPEN_MAX = 2_048
 """How many of the most recently used indexes stay open."""
@@ -43,18 +43,18 @@ _UNPACKED_ENTRIES_MAX: Final = 64
 """An index with at most so many entries is closed without being compressed, unless it has compressed pages already. The
 shared map compresses it together with its neighbours."""
 _ENTRY_BYTES: Final = 8
-"""What an entry counts towards the quota beside its key. It is the size of the shortest head of a record."""
+"""What an entry counts towards the quota beside its key. It is the size of the shortest head of a stored value."""
 _TIMED_STUB_BYTES: Final = len(with_deadline(first_head(0), 1))
 _HEAD: Final = Struct(">QI")
 """A closed index begins with its `charged_bytes`, and a CRC-32 of the rest."""
 
 
-class Entries(RecordMap):
+class Entries(ValueMap):
     """The entries of one index. A key is a row's indexed values as text and then the row's name, and has a stub."""
 
-    # Blocks are an eighth of the usual size, because the first read of a range sorts all uncompressed keys of its
-    # block. In a large index, each of those keys is a miss of the processor's cache.
-    BLOCKS_SMALLER_BY = 8
+    # Segments are an eighth of the usual size, because the first read of a range sorts all uncompressed keys of its
+    # segment. In a large index, each of those keys is a miss of the processor's cache.
+    SEGMENTS_SMALLER_BY = 8
     # Entries are read as ranges, so small pages would not make a read quicker.
     PAGE_PAIRS = maxsize
     # An entry needs no timer of its own, because it is removed when its row expires.
@@ -69,9 +69,10 @@ class Entries(RecordMap):
         return self._size - stub_bytes + _ENTRY_BYTES * self._count
 
 
-def stub_of(record: bytes) -> bytes:
-    """What an index keeps of a row's record: an empty record with the row's deadline, or LASTING if it has none."""
-    return with_deadline(first_head(0), deadline_of(record)) if record[0] == IS_TIMED else LASTING
+def stub_of(stored: bytes) -> bytes:
+    """What an index keeps of a row's stored value: an empty stored value with the row's deadline, or LASTING if it has
+    none."""
+    return with_deadline(first_head(0), deadline_of(stored)) if stored[0] == IS_TIMED else LASTING
 
 
 class FrozenMaps:

@@ -37,7 +37,7 @@ from typing import TYPE_CHECKING, Final
 from storage.kv.messages.job_keys import NO_NOTES, KeyNotes, Locator, locator_key, tag_in
 from storage.kv.messages.keys import key_bytes, key_text
 from storage.kv.messages.layout import side_prefix
-from storage.kv.state.records import value_of
+from storage.kv.state.stored_values import value_of
 from storage.levels import JOB_KEYS_LEVEL, JOB_NOTES_LEVEL
 
 if TYPE_CHECKING:
@@ -56,8 +56,8 @@ def blocked_prefix(queue: str) -> str:
 
 def read_locator(keys: Keyspace, queue: str, key: bytes) -> Locator:
     """The locator that is stored at a key."""
-    record = keys.record(key)
-    return Locator.decode(queue, record and value_of(record), has_notes=keys.level >= JOB_NOTES_LEVEL)
+    stored = keys.stored(key)
+    return Locator.decode(queue, stored and value_of(stored), has_notes=keys.level >= JOB_NOTES_LEVEL)
 
 
 class JobsOfKey:
@@ -148,14 +148,14 @@ class JobsOfKey:
         """Save the locator without its claim, and put the waiting job back into its queue if it is blocked."""
         self._save(revision, self._waiting, "")
         is_blocked = self._waiting and self._waiting.startswith(blocked_prefix(self._queue))
-        # `expire` moves a delayed item to its queue. `record` hides an item whose deadline has passed, and such an item
+        # `expire` moves a delayed item to its queue. `stored` hides an item whose deadline has passed, and such an item
         # is about to be moved anyway.
-        if is_blocked and self._keys.record(blocked := key_bytes(self._waiting)):
+        if is_blocked and self._keys.stored(blocked := key_bytes(self._waiting)):
             self._keys.expire(revision, blocked)
 
     def _exists(self, item: str) -> bool:
         """Whether an item is in the store, even if its deadline has passed."""
-        return bool(item and self._keys.records.get(key_bytes(item)))
+        return bool(item and self._keys.stored_values.get(key_bytes(item)))
 
     def _save(self, revision: int, waiting: str, claimed: str) -> None:
         """Write the locator, or remove it if the key has no job left."""

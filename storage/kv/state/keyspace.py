@@ -1,15 +1,15 @@
 """The data of the key-value store, and the few operations by which every command changes it.
 
-A `Keyspace` maps each key to its *record*, which holds the value with its revisions, lease and deadline (records.py).
-`put` and `remove` change a record, and keep the history, the indexes and the leases in step with it. The handlers in
-storage/kv/ decide what to write, and this class checks nothing.
+A `Keyspace` maps each key to its *stored value*, which holds the value with its revisions, lease and deadline
+(stored_values.py). `put` and `remove` change a stored value, and keep the history, the indexes and the leases in step
+with it. The handlers in storage/kv/ decide what to write, and this class checks nothing.
 
 The store has two clocks. Keys expire by the *wall time*, which is the time of day. Leases end by the *log's time*,
 which stands still while the cluster cannot commit. An *item* of a queue is a key too. While it is delayed, or *claimed*
 by a consumer, it has a deadline at which it returns to its queue instead of just being removed.
 
-A read sees the present records, or those at a past revision, which it works out by undoing the changes in the history.
-The history reaches back to the revision that is its *floor*. A *span* is a range of keys without its end.
+A read sees the present stored values, or those at a past revision, which it works out by undoing the changes in the
+history. The history reaches back to the revision that is its *floor*. A *span* is a range of keys without its end.
 
 Two kinds of removal can be too large for one entry of the log, so they go in steps:
 
@@ -22,8 +22,8 @@ Fields with `eq=False` are not part of the data on which the servers have to agr
 After a restore or a recovery, the store begins a new *epoch*. Clients may have seen writes of the old epoch that are
 now lost, so revisions, lease ids, lock tokens and the keys of `Table.add` all jump past what that epoch may have used.
 
-A *frozen view* is a copy of the records that shares their memory. It lets a paged read or a long call go on after the
-history has dropped its revision (read_views.py).
+A *frozen view* is a copy of the stored values that shares their memory. It lets a paged read or a long call go on after
+the history has dropped its revision (read_views.py).
 """
 
 from collections import deque
@@ -40,36 +40,36 @@ from attrs import define, field
 from storage.kv.messages.etcd_protocol import KeyValue
 from storage.kv.messages.key_counters import after_gap
 from storage.kv.messages.keys import Span, is_one_key, is_text, prefix_span
-from storage.kv.messages.layout import KEY_BLOCKS, KEY_COUNTERS, ROOT, instance_of, is_counter
+from storage.kv.messages.layout import KEY_COUNTERS, KEY_RANGES, ROOT, instance_of, is_counter
 from storage.kv.messages.protocol import OLD_VALUE_BYTES_MAX
 from storage.kv.state.claims import ReservedMs, make_ready
 from storage.kv.state.deadlines import LOG_TIME_BASE, TIME_LEFT_MAX_MS, is_waiting_item
 from storage.kv.state.history import History, KeyChange
 from storage.kv.state.indexes import RAW_INDEX_FOLDER, Indexes
-from storage.kv.state.leases import LeaseRecord, LeaseTable
+from storage.kv.state.leases import LeaseState, LeaseTable
 from storage.kv.state.overdue import EXPIRED_KEYS_MAX, Cutoffs, View, unless_overdue, view_of
 from storage.kv.state.read_views import CALL_VIEWS_MAX, UNDONE_CHANGES_MAX
-from storage.kv.state.record_map import RecordMap
-from storage.kv.state.records import (
+from storage.kv.state.sorted_map import LargeChange
+from storage.kv.state.stored_values import (
     any_revision_between,
     deadline_of,
     deadlines_in,
     first_head,
     is_lock,
     key_value,
-    next_record,
-    put_records,
-    record_of,
+    next_stored,
+    put_values,
     revision_of,
+    stored_of,
     value_of,
     with_deadline,
 )
-from storage.kv.state.sorted_map import LargeChange
+from storage.kv.state.value_map import ValueMap
 
 LARGE_CHANGE_KEYS = 1_024
 """A change of at least so many keys updates its indexes later, and compresses what it has written later."""
 CHECKED_KEYS_MAX = 65_536
-"""The most keys that `is_untouched` reads. It blocks the event loop meanwhile, so it gives up on a larger span."""
+"""The most keys that `is_untouched` reads. It segments the event loop meanwhile, so it gives up on a larger span."""
 PLAUSIBLE_US: Final = range(1_767_225_600 * 10**6, 7_258_118_400 * 10**6)
 """The years 2026 to 2199, in microseconds since 1970. All are well below 2**53, and so exact in JavaScript."""
 LOST_REVISIONS_MAX: Final = 1 << 32
@@ -90,18 +90,18 @@ class PendingDelete(NamedTuple):
     end: bytes
     revision: int
 
-    def takes(self, key: bytes, record: bytes) -> bool:
+    def takes(self, key: bytes, stored: bytes) -> bool:
         """Whether it will remove this key."""
-        return self.start <= key < self.end and revision_of(record) <= self.revision
+        return self.start <= key < self.end and revision_of(stored) <= self.revision
 
 
 @define
 class Keyspace:
-    """The keys with their records, their latest changes, and the leases."""
+    """The keys with their stored values, their latest changes, and the leases."""
 
     revision: int = 0
-    records: RecordMap = field(factory=RecordMap)
-    """All records, also of overdue keys. Reads use `visible`."""
+    stored_values: ValueMap = field(factory=ValueMap)
+    """All stored values, also of overdue keys. Reads use `visible`."""
     history: History = field(factory=History)
     leases: LeaseTable = field(factory=LeaseTable)
     indexes: Indexes = field(factory=Indexes)
@@ -112,9 +112,10 @@ class Keyspace:
     level: int = field(default=1, eq=False)
     """The level of the cluster (storage/levels.py)."""
     has_versions: bool = False
-    """Whether the cluster is at level 2 or above, where a record has the version and creation that etcd's API shows."""
-    has_wide_records: bool = False
-    """Whether the cluster is at level 3 or above, where a record can have the wide format (records.py)."""
+    """Whether the cluster is at level 2 or above, where a stored value has the version and creation that etcd's API
+    shows."""
+    has_wide_heads: bool = False
+    """Whether the cluster is at level 3 or above, where a stored value can have the wide format (stored_values.py)."""
     finishes_steps: bool = False
     """Whether it is at level 3 or above, where a large delete goes on by itself and a lease's locks go last."""
     has_log_time_claims: bool = False
@@ -151,14 +152,14 @@ class Keyspace:
 
     @property
     def visible(self) -> View:
-        """The present records, without those of overdue keys."""
-        return view_of(self.records, self.overdue_ms) if self.overdue_ms else self.records
+        """The present stored values, without those of overdue keys."""
+        return view_of(self.stored_values, self.overdue_ms) if self.overdue_ms else self.stored_values
 
     @property
     def has_items_due(self) -> bool:
         """Whether overdue items are left over that have yet to return to their queues."""
         # `due` gives the items before all other keys, so its first key tells.
-        return bool(self.overdue_ms) and any(map(is_waiting_item, self.records.timers.due(self.overdue_ms, 1)))
+        return bool(self.overdue_ms) and any(map(is_waiting_item, self.stored_values.timers.due(self.overdue_ms, 1)))
 
     def may_have_items_due(self, span: Span) -> bool:
         """Whether overdue items may be in a range.
@@ -172,7 +173,7 @@ class Keyspace:
 
     @property
     def size(self) -> int:
-        """The bytes of all keys and their records."""
+        """The bytes of all keys and their stored values."""
         return self.loaded_bytes + self.history.grown
 
     @property
@@ -182,36 +183,36 @@ class Keyspace:
 
     @property
     def snapshot_bytes(self) -> int:
-        """About how many bytes of keys, records and history a snapshot would have."""
-        # `frozen(...)[1]` is the blocks that a snapshot includes. Below level 3 it has only a short tail of changes.
-        return self.size + sum(block.size for block in self.history.frozen(self.size)[1] if self.finishes_steps)
+        """About how many bytes of keys, stored values and history a snapshot would have."""
+        # `frozen(...)[1]` is the segments that a snapshot includes. Below level 3 it has only a short tail of changes.
+        return self.size + sum(segment.size for segment in self.history.frozen(self.size)[1] if self.finishes_steps)
 
     def put(self, revision: int, key: bytes, value: bytes, lease: int = 0, deadline: int | None = None) -> None:
         """Set a key, at the store's revision or the next. It must not be overdue: `settle` comes first.
 
         deadline: a wall time after the present one or a `claim_deadline`, 0 for none, or None to keep the key's.
         """
-        # `block_for` returns the dict that has the old record and takes the new one, so one search serves both. `grew`
-        # then tells the map the change in size.
-        block = self.records.block_for(key)
-        before = block.get(key)
+        # `segment_for` returns the dict that has the old stored value and takes the new one, so one search serves both.
+        # `grew` then tells the map the change in size.
+        segment = self.stored_values.segment_for(key)
+        before = segment.get(key)
         if not self.has_versions:
-            record = first_head(revision) + value
+            stored = first_head(revision) + value
             self.has_spelled_keys |= not (key.isascii() or is_text(key))
         elif before is None and not lease:
-            record = first_head(revision) + value
+            stored = first_head(revision) + value
         else:
-            record = next_record(before, revision, value, lease, wide=self.has_wide_records)
-        block[key] = record
-        self.records.grew(len(record) - len(before or b""))
+            stored = next_stored(before, revision, value, lease, wide=self.has_wide_heads)
+        segment[key] = stored
+        self.stored_values.grew(len(stored) - len(before or b""))
         if deadline is not None:
-            record = with_deadline(record, deadline)
-            self.records.put(key, record)  # Unlike a write to the block, this updates the timers.
+            stored = with_deadline(stored, deadline)
+            self.stored_values.put(key, stored)  # Unlike a write to the segment, this updates the timers.
         self.revision = revision
-        self.history.add(revision, key, before, record)
+        self.history.add(revision, key, before, stored)
         # The key may define the store's first index. 126 is the "~" of RAW_INDEX_FOLDER, which is much quicker to find.
         if self.indexes.of_table or 126 in key:
-            self.indexes.note(self.records, key, before, record)
+            self.indexes.note(self.stored_values, key, before, stored)
         if lease or key in self.leases.of_key:
             self.leases.attach(key, lease)
 
@@ -226,32 +227,33 @@ class Keyspace:
         large = self.large_changes if len(keys) >= LARGE_CHANGE_KEYS else None
         if not self.has_versions:
             news = [first_head(revision) + value for revision, value in zip(revisions, values, strict=True)]
-            olds = [*map(self.records.put, keys, news)]
+            olds = [*map(self.stored_values.put, keys, news)]
             self.has_spelled_keys |= not all(key.isascii() or is_text(key) for key in keys)
         elif large or deadlines:
-            with large.of(self.records) if large else nullcontext():
+            with large.of(self.stored_values) if large else nullcontext():
                 olds, news = self._put_in_order(revisions, keys, values, deadlines)
         else:
-            olds, news = put_records(self.records, revisions, keys, values, wide=self.has_wide_records)
+            olds, news = put_values(self.stored_values, revisions, keys, values, wide=self.has_wide_heads)
         self.history.add_all(revisions, keys, olds, news)
         self.leases.detach_all(keys)
         joined_keys = b"".join(keys)  # One search in all of them saves a call for each key that is not in a table.
         if RAW_INDEX_FOLDER in joined_keys or (self.indexes.of_table and _RAW_ROOT in joined_keys):
-            self.indexes.note_all(self.records, [*zip(keys, olds, news, strict=True)], large)
+            self.indexes.note_all(self.stored_values, [*zip(keys, olds, news, strict=True)], large)
 
     def _put_in_order(
         self, revisions: list[int], keys: Sequence[bytes], values: Sequence[bytes], deadlines: Sequence[int]
     ) -> tuple[list[bytes | None], list[bytes]]:
-        """`put_records` in key order, so that each page is unpacked once. The results have the order of `keys`."""
-        # `order` lists the positions of the keys in key order. `places` is its inverse, which restores the given order.
+        """`put_values` in key order, so that each page is unpacked once. The results have the order of `keys`."""
+        # `order` lists the positions of the keys in key order. `inverse` is its inverse, which restores the given
+        # order.
         order = sorted(range(len(keys)), key=keys.__getitem__)
         ordered = [revisions[at] for at in order], [keys[at] for at in order], [values[at] for at in order]
-        olds, news = put_records(self.records, *ordered, wide=self.has_wide_records)
-        places = sorted(range(len(keys)), key=order.__getitem__)
-        olds, news = [olds[at] for at in places], [news[at] for at in places]
+        olds, news = put_values(self.stored_values, *ordered, wide=self.has_wide_heads)
+        inverse = sorted(range(len(keys)), key=order.__getitem__)
+        olds, news = [olds[at] for at in inverse], [news[at] for at in inverse]
         for at, deadline in enumerate(deadlines):
             news[at] = with_deadline(news[at], deadline)
-            self.records.put(keys[at], news[at])
+            self.stored_values.put(keys[at], news[at])
         return olds, news
 
     @property
@@ -260,7 +262,7 @@ class Keyspace:
         return bool(self.indexes.postponed) or self.large_changes.has_work
 
     def do_postponed_work(self) -> None:
-        """Update the indexes for some rows, or else pack one block."""
+        """Update the indexes for some rows, or else pack one segment."""
         if self.indexes.postponed:
             self.indexes.catch_up_some()
         elif self.large_changes.has_work:
@@ -268,11 +270,11 @@ class Keyspace:
 
     def remove_all(self, revision: int, keys: Collection[bytes]) -> None:
         """As `remove` for each of some different keys, but quicker."""
-        self.remove_records(revision, _present(keys, self.visible))
+        self.remove_stored(revision, _present(keys, self.visible))
 
-    def remove_records(self, revision: int, records: Mapping[bytes, bytes]) -> None:
-        """Remove keys whose present records the caller has just read."""
-        for is_definition, group in groupby(records.items(), lambda pair: RAW_INDEX_FOLDER in pair[0]):
+    def remove_stored(self, revision: int, stored_values: Mapping[bytes, bytes]) -> None:
+        """Remove keys whose present stored values the caller has just read."""
+        for is_definition, group in groupby(stored_values.items(), lambda pair: RAW_INDEX_FOLDER in pair[0]):
             some = dict(group)
             # Definitions are removed one by one, and in their place among the rows. Removing one may begin the index of
             # a waiting definition, and that index reads the rows that are left at that moment.
@@ -284,14 +286,14 @@ class Keyspace:
 
     def _remove_rows(self, revision: int, removed: dict[bytes, bytes]) -> None:
         large = self.large_changes if len(removed) >= LARGE_CHANGE_KEYS else None
-        with large.of(self.records) if large else nullcontext():
-            self.records.exchange(removed, {})
+        with large.of(self.stored_values) if large else nullcontext():
+            self.stored_values.exchange(removed, {})
         self.revision = revision
         for key, before in removed.items():
             self.history.add(revision, key, before, None)
         self.leases.detach_all(removed)
         if self.indexes.of_table:
-            self.indexes.note_all(self.records, [(key, before, None) for key, before in removed.items()], large)
+            self.indexes.note_all(self.stored_values, [(key, before, None) for key, before in removed.items()], large)
 
     def remove(self, revision: int, key: bytes) -> bool:
         """Remove a key, at the store's revision or the next; False if it is not there, or overdue."""
@@ -300,36 +302,36 @@ class Keyspace:
         return self._remove(revision, key)
 
     def _remove(self, revision: int, key: bytes) -> bool:
-        before = self.records.delete(key)
+        before = self.stored_values.delete(key)
         if before is None:
             return False
         self.revision = revision
         self.history.add(revision, key, before, None)
         self.leases.detach(key)
         if self.indexes.of_table or 126 in key:  # as in `put`
-            self.indexes.note(self.records, key, before, None)
+            self.indexes.note(self.stored_values, key, before, None)
         return True
 
     def advance_wall(self, wall_ms: int, most: int = maxsize) -> None:
         """Set the wall time, remove at most `most` overdue keys, and end the claims that have run out."""
         # The time must not go back while overdue keys are left, because they would reappear.
         self.wall_ms = wall_ms = max(wall_ms, self.overdue_ms)
-        first = self.records.timers.next_deadline() if self.records.timed_count else None
+        first = self.stored_values.timers.next_deadline() if self.stored_values.timed_count else None
         if first is not None and first <= wall_ms:
             self.expire_due(most)
         # Claims end by the log's time, but that is checked here because a sealed cluster, which takes no more writes,
         # must end no claim. Such a cluster still advances the log's time, but not the wall time.
         if (
-            self.records.timers.claim_count
+            self.stored_values.timers.claim_count
             and self.has_log_time_claims
-            and self.records.timers.next_claim_end() <= self.time_ms
+            and self.stored_values.timers.next_claim_end() <= self.time_ms
         ):
-            self._expire_all(self.records.timers.ended_claims(self.time_ms, EXPIRED_KEYS_MAX))
+            self._expire_all(self.stored_values.timers.ended_claims(self.time_ms, EXPIRED_KEYS_MAX))
 
     def expire_due(self, most: int = maxsize) -> int:
         """Take a step in removing the keys that are due; returns how many it removed."""
-        due = self.records.timers.due(self.wall_ms, min(most, EXPIRED_KEYS_MAX), self.level)
-        if removed := self.indexes.first_to_remove(self.records, due):
+        due = self.stored_values.timers.due(self.wall_ms, min(most, EXPIRED_KEYS_MAX), self.level)
+        if removed := self.indexes.first_to_remove(self.stored_values, due):
             self._expire_all(removed)
         self._note_overdue()
         return len(removed)
@@ -341,9 +343,9 @@ class Keyspace:
         """
         return (LOG_TIME_BASE + self.time_ms if self.has_log_time_claims else self.wall_ms) + ttl_ms
 
-    def wall_deadline(self, record: bytes | None) -> int:
+    def wall_deadline(self, stored: bytes | None) -> int:
         """At what wall time a key is expected to end; 0 for never."""
-        deadline = deadline_of(record)
+        deadline = deadline_of(stored)
         if deadline < LOG_TIME_BASE:
             return deadline
         left_ms = deadline - LOG_TIME_BASE - self.time_ms  # It is a claim, which ends by the log's time.
@@ -352,8 +354,8 @@ class Keyspace:
     def convert_claims(self) -> None:
         """At the rise to level 5, turn the claims' deadlines from wall time into log time. Each keeps its time left."""
         revision = self.revision + 1
-        for key, record in self.records.claims_between(self.wall_ms, LOG_TIME_BASE):
-            self.put(revision, key, value_of(record), deadline=self.claim_deadline(deadline_of(record) - self.wall_ms))
+        for key, stored in self.stored_values.claims_between(self.wall_ms, LOG_TIME_BASE):
+            self.put(revision, key, value_of(stored), deadline=self.claim_deadline(deadline_of(stored) - self.wall_ms))
 
     def resume_claims(self) -> None:
         """Turn the claims of a backup that was just restored into log time again.
@@ -361,14 +363,16 @@ class Keyspace:
         A backup stores each claim's time left as its deadline, because the log's time means nothing to another cluster.
         """
         if self.has_log_time_claims:
-            for key, record in self.records.claims_between(0, TIME_LEFT_MAX_MS):
-                resumed = with_deadline(record, self.claim_deadline(deadline_of(record)))
-                self.records.put(key, resumed)
-                self.indexes.note_row(key, record, resumed)
+            for key, stored in self.stored_values.claims_between(0, TIME_LEFT_MAX_MS):
+                resumed = with_deadline(stored, self.claim_deadline(deadline_of(stored)))
+                self.stored_values.put(key, resumed)
+                self.indexes.note_row(key, stored, resumed)
 
     def settle(self, keys: Iterable[bytes]) -> None:
         """Expire those of these keys that are overdue, at a revision of their own, so that they can be written."""
-        overdue = [key for key in dict.fromkeys(keys) if 0 < deadline_of(self.records.get(key)) <= self.overdue_ms]
+        overdue = [
+            key for key in dict.fromkeys(keys) if 0 < deadline_of(self.stored_values.get(key)) <= self.overdue_ms
+        ]
         if overdue:
             self._expire_all(overdue)
             self._note_overdue()
@@ -376,26 +380,26 @@ class Keyspace:
     def _expire_all(self, keys: Sequence[bytes]) -> None:
         """End these due keys at one new revision."""
         revision = self.revision + 1
-        # If this revision only removes keys, record their latest deadline. A read of the past whose cutoff had hidden
-        # them all can then skip the revision. That does not hold for items, which are written to their queues.
+        # If this revision only removes keys, stored value their latest deadline. A read of the past whose cutoff had
+        # hidden them all can then skip the revision. That does not hold for items, which are written to their queues.
         if self.overdue_ms and not any(map(is_waiting_item, keys)):
-            self.cutoffs.removals[revision] = max(deadlines_in(filter(None, self.records.get_all(keys))))
+            self.cutoffs.removals[revision] = max(deadlines_in(filter(None, self.stored_values.get_all(keys))))
         for are_items, some in groupby(keys, is_waiting_item):
             if are_items:
                 for key in some:
                     self.expire(revision, key)
             else:
-                self.remove_records(revision, _present([*some], self.records))
+                self.remove_stored(revision, _present([*some], self.stored_values))
 
     def expire(self, revision: int, key: bytes) -> None:
         """End a key that is due. A delayed or claimed item returns to its queue."""
-        record = self.records.get(key)
-        if self._remove(revision, key) and record and is_waiting_item(key):
-            make_ready(self, revision, key, record)
+        stored = self.stored_values.get(key)
+        if self._remove(revision, key) and stored and is_waiting_item(key):
+            make_ready(self, revision, key, stored)
 
     def _note_overdue(self) -> None:
-        """Bring `overdue_ms` up to date, and record from which revision on its new value holds."""
-        first = self.records.timers.next_deadline()
+        """Bring `overdue_ms` up to date, and stored value from which revision on its new value holds."""
+        first = self.stored_values.timers.next_deadline()
         overdue_ms = self.wall_ms if first is not None and first <= self.wall_ms else 0
         if overdue_ms != self.overdue_ms:
             self.overdue_ms = overdue_ms
@@ -413,10 +417,10 @@ class Keyspace:
             self.history.end()
         for kv in kvs:
             if kv.version:
-                record = record_of(kv)
-                before = self.records.put(kv.key, record)
-                self.history.add(revision, kv.key, before, record)
-                self.indexes.note(self.records, kv.key, before, record)
+                stored = stored_of(kv)
+                before = self.stored_values.put(kv.key, stored)
+                self.history.add(revision, kv.key, before, stored)
+                self.indexes.note(self.stored_values, kv.key, before, stored)
                 self.leases.attach(kv.key, kv.lease)
             else:
                 self._remove(revision, kv.key)
@@ -445,33 +449,35 @@ class Keyspace:
         epoch, and the guard of its former holder would hold again if the key kept its old revision.
         """
         keys = (key for key, lease in self.leases.of_key.items() if is_lock(key, lease.id))
-        locks = [key_value(key, record) for key in keys if (record := self.records.get(key))]
+        locks = [key_value(key, stored) for key in keys if (stored := self.stored_values.get(key))]
         locks.sort(key=lambda kv: (kv.create_revision, kv.key))
         for revision, kv in enumerate(locks, self.revision + 1):
             kv.create_revision = kv.mod_revision = revision
-            kv.lease = self.leases.of_key[kv.key].id  # a record of level 1 does not name it
+            kv.lease = self.leases.of_key[kv.key].id  # a stored value of level 1 does not name it
         self.load(self.revision + len(locks), locks)
 
     def skip_lost_keys(self) -> None:
         """Keep `Table.add` from giving out a key that a lost epoch has used.
 
-        Each table's counter of keys jumps ahead. The *blocks* of keys that processes have reserved are removed.
+        Each table's counter of keys jumps ahead. The *segments* of keys that processes have reserved are removed.
         """
         changed: list[KeyValue] = []
         start, end = prefix_span(_RAW_ROOT)
         # It leaps from one instance to the next, so that the pages with rows stay packed.
-        while first := next(self.records.pairs(start, end), None):
+        while first := next(self.stored_values.pairs(start, end), None):
             instance = instance_of(first[0])
             if not instance:  # This key lies outside of all instances, so go on with the next one.
                 start = first[0] + b"\0"
                 continue
-            for key, record in self.records.pairs(*prefix_span(instance + KEY_COUNTERS.encode())):
+            for key, stored in self.stored_values.pairs(*prefix_span(instance + KEY_COUNTERS.encode())):
                 if is_counter(key):
-                    counter = key_value(key, record)
+                    counter = key_value(key, stored)
                     counter.value = after_gap(counter.value)
                     changed.append(counter)
             # `load` removes a key that has no version.
-            changed += [KeyValue(key) for key, _ in self.records.pairs(*prefix_span(instance + KEY_BLOCKS.encode()))]
+            changed += [
+                KeyValue(key) for key, _ in self.stored_values.pairs(*prefix_span(instance + KEY_RANGES.encode()))
+            ]
             start = prefix_span(instance)[1]
         self.load(self.revision, changed)
 
@@ -501,55 +507,56 @@ class Keyspace:
         """False if `spans_being_deleted` may include joined steps, which also cover the live keys between them."""
         return len(self.swept) < _STEPS_NOTED or revision >= self.swept[0][1]
 
-    def lease(self, lease_id: int) -> LeaseRecord | None:
+    def lease(self, lease_id: int) -> LeaseState | None:
         """A lease that has not ended. `leases` also has ended ones whose keys are not all removed yet."""
         lease = self.leases.get(lease_id)
         return None if lease is None or lease.ends_ms <= self.time_ms else lease
 
-    def record(self, key: bytes, revision: int = 0) -> bytes | None:
-        """A key's record at a revision that the history knows; 0: now."""
-        record = self.records.get(key)
+    def stored(self, key: bytes, revision: int = 0) -> bytes | None:
+        """A key's stored value at a revision that the history knows; 0: now."""
+        stored = self.stored_values.get(key)
         if 0 < revision < self.revision:
-            return unless_overdue(self.history.then(key, revision, record), self.cutoffs.at(revision))
-        return unless_overdue(record, self.overdue_ms) if self.overdue_ms else record
+            return unless_overdue(self.history.then(key, revision, stored), self.cutoffs.at(revision))
+        return unless_overdue(stored, self.overdue_ms) if self.overdue_ms else stored
 
-    def records_at(self, keys: Sequence[bytes], revision: int) -> list[bytes | None]:
-        """The records of keys at a past revision that the history knows."""
-        # If keys were overdue then, `record` has to hide them. Otherwise all present records can be read together, and
-        # `history.then` turns each into the record at the revision.
+    def stored_values_at(self, keys: Sequence[bytes], revision: int) -> list[bytes | None]:
+        """The stored values of keys at a past revision that the history knows."""
+        # If keys were overdue then, `stored` has to hide them. Otherwise all present stored values can be read
+        # together, and `history.then` turns each into the stored value at the revision.
         if self.cutoffs.at(revision):
-            return [self.record(key, revision) for key in keys]
+            return [self.stored(key, revision) for key in keys]
         then = self.history.then
-        return [then(key, revision, now) for key, now in zip(keys, self.records.get_all(keys), strict=True)]
+        return [then(key, revision, now) for key, now in zip(keys, self.stored_values.get_all(keys), strict=True)]
 
     def pairs(self, span: Span, revision: int = 0, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
-        """The keys of a span in order, with their records at a revision that the history knows; 0: now."""
+        """The keys of a span in order, with their stored values at a revision that the history knows; 0: now."""
         if is_one_key(span):
-            record = self.record(span[0], revision)
-            return iter(() if record is None else ((span[0], record),))
+            stored = self.stored(span[0], revision)
+            return iter(() if stored is None else ((span[0], stored),))
         if not 0 < revision < self.revision:
             return self.visible.pairs(*span, reverse=reverse)
         cutoff_ms = self.cutoffs.at(revision)
         if cutoff_ms:
             return self._unexpired_pairs(span, revision, cutoff_ms, reverse=reverse)
-        pairs = self.records.pairs(*span, reverse=reverse)
+        pairs = self.stored_values.pairs(*span, reverse=reverse)
         if self.history.is_surely_unchanged(span, revision):
             return pairs
         # A key of that revision is either still in the store, or has been removed since.
         gone = self.history.removed(span, revision, reverse=reverse)
-        removed = ((key, None) for key in gone if self.records.get(key) is None)
+        removed = ((key, None) for key in gone if self.stored_values.get(key) is None)
         return self._as_of(revision, merge(pairs, removed, key=itemgetter(0), reverse=reverse))
 
     def _as_of(self, revision: int, pairs: Iterable[tuple[bytes, bytes | None]]) -> Iterator[tuple[bytes, bytes]]:
-        """Those of these keys that existed at a revision, with their records then. pairs: with the present records."""
+        """Those of these keys that existed at a revision, with their stored values then. pairs: with the present stored
+        values."""
         # `passed` counts the keys that did not exist then. `created` stays empty until there have been many.
         passed, created = 0, set[bytes]()
-        for key, record in pairs:
+        for key, stored in pairs:
             if key in created:
                 continue
-            past_record = self.history.then(key, revision, record)
-            if past_record is not None:
-                yield key, past_record
+            past_stored = self.history.then(key, revision, stored)
+            if past_stored is not None:
+                yield key, past_stored
                 continue
             passed += 1
             if passed == _SEARCHED_KEYS:
@@ -562,15 +569,17 @@ class Keyspace:
         changes = self._changes_above(span, revision, cutoff_ms)
         # A key that was visible then has either changed since, or is still in the store and was not overdue then.
         changed = {change.key for change in changes if unless_overdue(change.before, cutoff_ms)}
-        present = map(itemgetter(0), view_of(self.records, cutoff_ms).pairs(*span, reverse=reverse))
+        present = map(itemgetter(0), view_of(self.stored_values, cutoff_ms).pairs(*span, reverse=reverse))
         for key, _ in groupby(merge(present, sorted(changed, reverse=reverse), reverse=reverse)):
-            if record := self.record(key, revision):
-                yield key, record
+            if stored := self.stored(key, revision):
+                yield key, stored
 
     def _changes_above(self, span: Span, revision: int, cutoff_ms: int) -> Iterator[KeyChange]:
         """The changes of a span after a revision, without the steps that only removed keys which this cutoff hides."""
         steps = self.cutoffs.removals
-        return self.history.within_but(span, revision, self.records, lambda later: 0 < steps.get(later, 0) <= cutoff_ms)
+        return self.history.within_but(
+            span, revision, self.stored_values, lambda later: 0 < steps.get(later, 0) <= cutoff_ms
+        )
 
     def page_pairs(self, span: Span, revision: int, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         """As `pairs`, but from the frozen view of the revision if there is one."""
@@ -583,9 +592,10 @@ class Keyspace:
 
         has_next: whether more pages follow. Several reads of one revision share its view.
         """
-        # Only the present records can be frozen. So a read of the past gets a view only if another read has opened it.
+        # Only the present stored values can be frozen. So a read of the past gets a view only if another read has
+        # opened it.
         if is_first and has_next and (revision <= 0 or revision == self.revision or revision in self.history.views):
-            self.history.views.open(max(revision, 0) or self.revision, self.records, self.overdue_ms)
+            self.history.views.open(max(revision, 0) or self.revision, self.stored_values, self.overdue_ms)
         elif not is_first and not has_next:
             self.history.views.close(revision)
 
@@ -604,14 +614,14 @@ class Keyspace:
         changes = [*islice(self.history.after(revision), UNDONE_CHANGES_MAX + 1)]
         if len(changes) > UNDONE_CHANGES_MAX:
             return None
-        # The view is a copy of the present records, in which the later changes are undone.
-        records = self.records.copy()
+        # The view is a copy of the present stored values, in which the later changes are undone.
+        stored_values = self.stored_values.copy()
         for change in reversed(changes):
             if change.before is None:
-                records.delete(change.key)
+                stored_values.delete(change.key)
             else:
-                records.put(change.key, change.before)
-        view = view_of(records, self.cutoffs.at(revision))
+                stored_values.put(change.key, change.before)
+        view = view_of(stored_values, self.cutoffs.at(revision))
         views.open(reader, revision, view)
         return view
 
@@ -619,49 +629,50 @@ class Keyspace:
         """Whether it is certain that no key of a span changed after a revision and up to the floor of the history.
 
         A watch from before the floor can then go on, although those changes are dropped. A put shows in the revision of
-        the key's record. A removal shows in the *tombstones*, which roughly remember the removals below the floor, back
-        to the revision `tombstones.since`.
+        the key's stored value. A removal shows in the *tombstones*, which roughly remember the removals below the
+        floor, back to the revision `tombstones.since`.
         """
         history, floor = self.history, self.history.floor
         if revision < history.tombstones.since:
             return False
-        if is_one_key(span) and (record := self.record(span[0], floor)):
-            return revision_of(record) <= revision
-        if history.tombstones.any_after(span, revision) or self.records.count(*span) > CHECKED_KEYS_MAX:
+        if is_one_key(span) and (stored := self.stored(span[0], floor)):
+            return revision_of(stored) <= revision
+        if history.tombstones.any_after(span, revision) or self.stored_values.count(*span) > CHECKED_KEYS_MAX:
             return False
-        # A key's record as of the floor is still in the store, or a known change has replaced it.
+        # A key's stored value as of the floor is still in the store, or a known change has replaced it.
         replaced = (change.before for change in history.within(span, floor))
-        records = chain(filter(None, replaced), chain.from_iterable(self.records.values_by_block(*span)))
-        return not any_revision_between(records, revision, floor)
+        stored_values = chain(filter(None, replaced), chain.from_iterable(self.stored_values.values_by_segment(*span)))
+        return not any_revision_between(stored_values, revision, floor)
 
     def count(self, span: Span, revision: int = 0) -> int:
         """How many keys `pairs` would yield, without visiting each."""
         if is_one_key(span):
-            return int(self.record(span[0], revision) is not None)
+            return int(self.stored(span[0], revision) is not None)
         if revision <= 0:
             return self.visible.count(*span)
         cutoff_ms = self.cutoffs.at(revision)
         # The count then is the count now, less the keys gained since. With a cutoff, both leave out what it hides.
         if not cutoff_ms:
-            return self.records.count(*span) - self.history.growth(span, revision)
+            return self.stored_values.count(*span) - self.history.growth(span, revision)
         growth = sum(
             bool(unless_overdue(change.after, cutoff_ms)) - bool(unless_overdue(change.before, cutoff_ms))
             for change in self._changes_above(span, revision, cutoff_ms)
         )
-        return view_of(self.records, cutoff_ms).count(*span) - growth
+        return view_of(self.stored_values, cutoff_ms).count(*span) - growth
 
-    def key_value(self, key: bytes, record: bytes, *, with_value: bool = True) -> KeyValue:
+    def key_value(self, key: bytes, stored: bytes, *, with_value: bool = True) -> KeyValue:
         """A key as etcd shows it.
 
-        A record of level 1 does not name its lease. The table of leases does, but only for the key's present record.
+        A stored value of level 1 does not name its lease. The table of leases does, but only for the key's present
+        stored value.
         """
-        shown = key_value(key, record, with_value=with_value)
+        shown = key_value(key, stored, with_value=with_value)
         if not shown.lease and key in self.leases.of_key:
-            is_present = shown.mod_revision <= self.revision and record == self.records.get(key)
+            is_present = shown.mod_revision <= self.revision and stored == self.stored_values.get(key)
             shown.lease = self.leases.of_key[key].id if is_present else 0
         return shown
 
 
-def _present(keys: Collection[bytes], records: View) -> dict[bytes, bytes]:
-    """Those of these keys that have a record, with it."""
-    return {key: record for key, record in zip(keys, records.get_all(keys), strict=True) if record}
+def _present(keys: Collection[bytes], stored_values: View) -> dict[bytes, bytes]:
+    """Those of these keys that have a stored value, with it."""
+    return {key: stored for key, stored in zip(keys, stored_values.get_all(keys), strict=True) if stored}

@@ -49,7 +49,7 @@ OwnerRow = tuple[Rights, list[int]]
 
 
 @define
-class LeaseRecord:
+class LeaseState:
     """One lease. ends_ms: by the log's time."""
 
     id: int
@@ -86,20 +86,20 @@ class LeaseTable:
 
     def __init__(self, last_id: int = 0, rows: Iterable[LeaseRow] = (), owners: Iterable[OwnerRow] = ()) -> None:
         self.last_id = last_id
-        self.next: LeaseRecord | None = None
+        self.next: LeaseState | None = None
         """The lease with the earliest end. It may have ended already, and still have keys to be taken."""
-        self.of_key: dict[bytes, LeaseRecord] = {}
+        self.of_key: dict[bytes, LeaseState] = {}
         """The lease of each leased key."""
         self.held: Counter[str] = Counter()
         """How many leases each client owns."""
         self._key_bytes = 0
-        self._leases: dict[int, LeaseRecord] = {}
+        self._leases: dict[int, LeaseState] = {}
         self._ends: list[tuple[int, int]] = []
         """A heap of (ends_ms, id). A heap cannot remove an item from its middle, so a renewal just adds another. An
         item is *stale* if its lease is gone, or has another `ends_ms` by now."""
         for lease_id, ttl_ms, ends_ms, keys in rows:
             if lease_id not in self._leases:  # A lease with many keys has several rows.
-                self._add(LeaseRecord(lease_id, abs(ttl_ms), ends_ms, is_retired=ttl_ms < 0))
+                self._add(LeaseState(lease_id, abs(ttl_ms), ends_ms, is_retired=ttl_ms < 0))
             for key in keys:
                 self.attach(key, lease_id)
         for owner, ids in owners:
@@ -109,14 +109,14 @@ class LeaseTable:
     def __len__(self) -> int:
         return len(self._leases)
 
-    def __iter__(self) -> Iterator[LeaseRecord]:
+    def __iter__(self) -> Iterator[LeaseState]:
         return iter(self._leases.values())
 
     def memory(self) -> int:
         """About how many bytes the leases take. They hold their keys uncompressed."""
         return LEASE_BYTES * len(self) + LEASED_KEY_BYTES * len(self.of_key) + self._key_bytes
 
-    def get(self, lease_id: int) -> LeaseRecord | None:
+    def get(self, lease_id: int) -> LeaseState | None:
         """The lease with this id, also if it has ended and still has keys."""
         return self._leases.get(lease_id)
 
@@ -138,16 +138,16 @@ class LeaseTable:
             self.last_id += 1
         return base + self.last_id
 
-    def grant(self, ttl_ms: int, now_ms: int, lease_id: int = 0) -> LeaseRecord:
+    def grant(self, ttl_ms: int, now_ms: int, lease_id: int = 0) -> LeaseState:
         """Add a lease. lease_id: an id that the caller knows to be free, or 0 for a new id."""
-        return self._add(LeaseRecord(lease_id or self.new_id(), ttl_ms, now_ms + ttl_ms))
+        return self._add(LeaseState(lease_id or self.new_id(), ttl_ms, now_ms + ttl_ms))
 
     def set_owner(self, lease_id: int, owner: Rights) -> None:
         """Note the client that a new lease was granted to."""
         self._leases[lease_id].owner = _shared(owner)
         self.held[owner.client] += 1
 
-    def renew(self, lease: LeaseRecord, now_ms: int) -> None:
+    def renew(self, lease: LeaseState, now_ms: int) -> None:
         """Restart the TTL of a lease."""
         lease.ends_ms = now_ms + lease.ttl_ms
         heapq.heappush(self._ends, (lease.ends_ms, lease.id))
@@ -157,7 +157,7 @@ class LeaseTable:
             heapq.heapify(self._ends)
         self._find_next()
 
-    def retire(self, lease: LeaseRecord, now_ms: int) -> None:
+    def retire(self, lease: LeaseState, now_ms: int) -> None:
         """Let a lease of an earlier epoch last for one more TTL, and refuse its renewal.
 
         The holder may rely on a renewal that was lost, so the lease must not end sooner. The holder may also rely on
@@ -168,19 +168,19 @@ class LeaseTable:
 
     def add_retired(self, lease_id: int, ttl_ms: int, now_ms: int, keys: list[bytes]) -> None:
         """Add a lease of a backup, as `retire` leaves it. Its id is free, and its keys have no other lease."""
-        lease = self._add(LeaseRecord(lease_id, ttl_ms, now_ms + ttl_ms, dict.fromkeys(keys), is_retired=True))
+        lease = self._add(LeaseState(lease_id, ttl_ms, now_ms + ttl_ms, dict.fromkeys(keys), is_retired=True))
         self.of_key.update(dict.fromkeys(lease.keys, lease))
         self._key_bytes += sum(map(len, lease.keys))
 
-    def end(self, lease: LeaseRecord, now_ms: int) -> None:
+    def end(self, lease: LeaseState, now_ms: int) -> None:
         """End a lease now; its keys are still to be taken."""
         lease.ends_ms = now_ms
         heapq.heappush(self._ends, (now_ms, lease.id))
         self._find_next()
 
-    def ended(self, now_ms: int, most: int) -> list[LeaseRecord]:
+    def ended(self, now_ms: int, most: int) -> list[LeaseState]:
         """The first leases that have ended and are not removed yet, in the order of their ends."""
-        found: dict[int, LeaseRecord] = {}
+        found: dict[int, LeaseState] = {}
         while self._ends and self._ends[0][0] <= now_ms and len(found) < most:
             ends_ms, lease_id = heapq.heappop(self._ends)
             if (lease := self._leases.get(lease_id)) is not None and lease.ends_ms == ends_ms:
@@ -190,7 +190,7 @@ class LeaseTable:
             heapq.heappush(self._ends, (lease.ends_ms, lease.id))
         return [*found.values()]
 
-    def take_keys(self, lease: LeaseRecord, most: int, *, locks_last: bool = False) -> list[bytes]:
+    def take_keys(self, lease: LeaseState, most: int, *, locks_last: bool = False) -> list[bytes]:
         """Detach at most `most` keys from a lease that has ended, and return them for the caller to remove.
 
         The lease leaves the table with its last key.
@@ -247,7 +247,7 @@ class LeaseTable:
                 ids.setdefault(lease.owner, []).append(lease.id)
         return [*ids.items()]
 
-    def _add(self, lease: LeaseRecord) -> LeaseRecord:
+    def _add(self, lease: LeaseState) -> LeaseState:
         self._leases[lease.id] = lease
         heapq.heappush(self._ends, (lease.ends_ms, lease.id))
         self._find_next()
@@ -271,7 +271,7 @@ def _shared(owner: Rights) -> Rights:
     return owner
 
 
-def keys_with_locks_last(lease: LeaseRecord) -> Iterator[bytes]:
+def keys_with_locks_last(lease: LeaseState) -> Iterator[bytes]:
     """A lease's keys in the order of their removal, in which the key of a lock comes last.
 
     A large lease ends in several steps, and a lock's next holder must not find keys of the last holder. The key of a

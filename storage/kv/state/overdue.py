@@ -23,58 +23,60 @@ from itertools import takewhile
 from operator import itemgetter
 from typing import TypeAlias
 
-from storage.kv.state.record_map import RecordMap
-from storage.kv.state.records import deadline_of
 from storage.kv.state.sorted_map import SortedMap
+from storage.kv.state.stored_values import deadline_of
+from storage.kv.state.value_map import ValueMap
 
 EXPIRED_KEYS_MAX = 256
 """How many overdue keys one step removes."""
 
 
-def unless_overdue(record: bytes | None, cutoff_ms: int) -> bytes | None:
-    """The record, or None if it is overdue at this cutoff. A record without a deadline has the deadline 0."""
-    return None if 0 < deadline_of(record) <= cutoff_ms else record
+def unless_overdue(stored: bytes | None, cutoff_ms: int) -> bytes | None:
+    """The stored value, or None if it is overdue at this cutoff. A stored value without a deadline has the deadline
+    0."""
+    return None if 0 < deadline_of(stored) <= cutoff_ms else stored
 
 
 class Unexpired:
-    """Reads the records that are not overdue at a cutoff. It skips whole blocks where it can."""
+    """Reads the stored values that are not overdue at a cutoff. It skips whole segments where it can."""
 
-    def __init__(self, records: RecordMap, cutoff_ms: int) -> None:
-        self._records = records
+    def __init__(self, stored_values: ValueMap, cutoff_ms: int) -> None:
+        self._stored_values = stored_values
         self._cutoff_ms = cutoff_ms
 
     def get(self, key: bytes) -> bytes | None:
-        """The record of a key, None when there is none."""
-        return unless_overdue(self._records.get(key), self._cutoff_ms)
+        """The stored value of a key, None when there is none."""
+        return unless_overdue(self._stored_values.get(key), self._cutoff_ms)
 
     def get_all(self, keys: Collection[bytes]) -> list[bytes | None]:
         """`get` of each key."""
-        return [unless_overdue(record, self._cutoff_ms) for record in self._records.get_all(keys)]
+        return [unless_overdue(stored, self._cutoff_ms) for stored in self._stored_values.get_all(keys)]
 
     def pairs(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
-        """The keys of a range in order, with their records."""
+        """The keys of a range in order, with their stored values."""
         cutoff_ms, step = self._cutoff_ms, -1 if reverse else 1
-        # `live_blocks` leaves out the blocks whose keys are all overdue. A run is the pairs of one page of a block.
-        for block in self._records.live_blocks(start, end, cutoff_ms, step):
-            for run in block.runs(start, end, step):
+        # `live_segments` leaves out the segments whose keys are all overdue. A run is the pairs of one page of a
+        # segment.
+        for segment in self._stored_values.live_segments(start, end, cutoff_ms, step):
+            for run in segment.runs(start, end, step):
                 yield from (pair for pair in run if not 0 < deadline_of(pair[1]) <= cutoff_ms)
 
     def count(self, start: bytes, end: bytes) -> int:
         """The number of keys in a range."""
-        return self._records.count(start, end) - self._records.count_overdue(start, end, self._cutoff_ms)
+        return self._stored_values.count(start, end) - self._stored_values.count_overdue(start, end, self._cutoff_ms)
 
     def border_near(self, start: bytes, end: bytes, offset: int, *, reverse: bool) -> bytes:
         """A key that cuts a range after about `offset` visible keys. The caller counts how far off that estimate is."""
-        return self._records.live_border(start, end, offset, self._cutoff_ms, -1 if reverse else 1)
+        return self._stored_values.live_border(start, end, offset, self._cutoff_ms, -1 if reverse else 1)
 
 
 View: TypeAlias = SortedMap | Unexpired
 """What reads see."""
 
 
-def view_of(records: RecordMap, cutoff_ms: int) -> View:
-    """The records without those that are overdue at this time; 0: all."""
-    return Unexpired(records, cutoff_ms) if cutoff_ms else records
+def view_of(stored_values: ValueMap, cutoff_ms: int) -> View:
+    """The stored values without those that are overdue at this time; 0: all."""
+    return Unexpired(stored_values, cutoff_ms) if cutoff_ms else stored_values
 
 
 class Cutoffs:

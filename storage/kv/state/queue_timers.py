@@ -2,7 +2,7 @@
 
 A *waiting item* is a delayed item of a queue, or below level 5 also a claimed one. At its deadline it moves to its
 queue, but one step of the store moves only a few hundred. Suppose that 10,000 items of one queue fall due, and a moment
-later one item of another queue. In the order of the deadlines, that one item would wait for many steps. `in_turns`
+later one item of another queue. In the order of the deadlines, that one item would wait for many steps. `round_robin`
 instead takes one item of each queue at a time.
 
 These maps follow from the timers (timers.py). They are rebuilt on load, and are in neither snapshots nor digests.
@@ -78,7 +78,7 @@ class QueueTimers:
                 queues.add(queue)
                 self._firsts.put(timer, b"")
 
-    def in_turns(self, end: bytes, most: int) -> Iterator[bytes]:
+    def round_robin(self, end: bytes, most: int) -> Iterator[bytes]:
         """The timers below `end`, one of each queue in turn. At most `most` queues take part: those due first.
 
         end: a deadline in the form in which a timer begins with it.
@@ -99,7 +99,7 @@ class QueueTimers:
         return self._by_queue.memory() + self._firsts.memory()
 
     def copy(self) -> QueueTimers:
-        """The same timers, in maps that share their blocks with these."""
+        """The same timers, in maps that share their segments with these."""
         made = QueueTimers()
         made._by_queue, made._firsts = self._by_queue.copy(), self._firsts.copy()
         made._changed = self._changed.copy()

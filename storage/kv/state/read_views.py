@@ -2,8 +2,8 @@
 
 The history could also show a past revision, but a busy store may drop that revision before the read has ended.
 
-A view is a copy of the records that shares their memory, so it costs only what is overwritten while it is open. It is a
-server's own, and no command depends on it.
+A view is a copy of the stored values that shares their memory, so it costs only what is overwritten while it is open.
+It is a server's own, and no command depends on it.
 
 A list that is read in pages uses `ReadViews`, where all readers of a revision share one view. A long call of a
 replicated class uses `CallViews`, where a random number, the *reader*, names the call's own view. A client may vanish
@@ -13,7 +13,7 @@ at any time, so both drop a view that nobody has read for a while.
 from attrs import define
 
 from storage.kv.state.overdue import View, view_of
-from storage.kv.state.record_map import RecordMap
+from storage.kv.state.value_map import ValueMap
 
 VIEWS_MAX = 40
 """The most views in `ReadViews`. One more evicts the view that was read least recently."""
@@ -30,7 +30,7 @@ UNREAD_MS = 15_000
 
 @define
 class _HeldView:
-    records: View
+    stored_values: View
     readers: int = 0
     """How many paged reads share the view. `CallViews` does not use this."""
     read_ms: int | None = None
@@ -59,13 +59,17 @@ class ReadViews:
     def __contains__(self, revision: int) -> bool:
         return revision in self._views
 
-    def open(self, revision: int, records: RecordMap, overdue_ms: int = 0) -> None:
+    def open(self, revision: int, stored_values: ValueMap, overdue_ms: int = 0) -> None:
         """Add a reader to the view of a revision.
 
-        If there is no such view yet, `records` must be at that revision, and are copied. The new view hides the keys
-        whose deadline is not after `overdue_ms`, as the store does now.
+        If there is no such view yet, `stored_values` must be at that revision, and are copied. The new view hides the
+        keys whose deadline is not after `overdue_ms`, as the store does now.
         """
-        view = self._views.pop(revision) if revision in self._views else _HeldView(view_of(records.copy(), overdue_ms))
+        view = (
+            self._views.pop(revision)
+            if revision in self._views
+            else _HeldView(view_of(stored_values.copy(), overdue_ms))
+        )
         self._views[revision] = view
         view.readers += 1
         view.read_ms = None
@@ -73,10 +77,10 @@ class ReadViews:
             del self._views[next(iter(self._views))]
 
     def read(self, revision: int) -> View:
-        """The records of an open view."""
+        """The stored values of an open view."""
         view = self._views[revision] = self._views.pop(revision)
         view.read_ms = None
-        return view.records
+        return view.stored_values
 
     def close(self, revision: int) -> None:
         """Release a view for a reader that has its last page."""
@@ -103,17 +107,17 @@ class CallViews:
     def __len__(self) -> int:
         return len(self._views)
 
-    def open(self, reader: int, revision: int, records: View) -> None:
-        """Keep these records, which nothing else changes."""
-        self._views[reader] = revision, _HeldView(records)
+    def open(self, reader: int, revision: int, stored_values: View) -> None:
+        """Keep these stored values, which nothing else changes."""
+        self._views[reader] = revision, _HeldView(stored_values)
 
     def read(self, reader: int, revision: int) -> View | None:
-        """The records of a reader's view, if it has one of this revision."""
+        """The stored values of a reader's view, if it has one of this revision."""
         frozen_at, view = self._views.get(reader, (0, None))
         if view is None or frozen_at != revision:
             return None
         view.read_ms = None
-        return view.records
+        return view.stored_values
 
     def close(self, reader: int) -> None:
         """Drop a reader's view, if it has one."""

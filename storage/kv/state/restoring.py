@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from storage.kv.messages.keys import Span, prefix_span
 from storage.kv.messages.layout import RAW_RESTORES, ROOT, instance_of
 from storage.kv.messages.restore_protocol import RestorePlan, plan_in
-from storage.kv.state.records import value_of
+from storage.kv.state.stored_values import value_of
 from storage.levels import INSTANCE_RESTORE_LEVEL
 
 if TYPE_CHECKING:
@@ -86,16 +86,16 @@ def restores_of(keys: Keyspace) -> Restores:
 
 
 def _find_restores(keys: Keyspace) -> Restores:
-    plans = _plans_in(keys.records.pairs(*prefix_span(PLANS)))
+    plans = _plans_in(keys.stored_values.pairs(*prefix_span(PLANS)))
     replacing = {instance: plan for instance, plan in plans.items() if plan.is_replacing}
-    held = (_instance_in(HOLDS, key) for key, _ in keys.records.pairs(*prefix_span(HOLDS)))
+    held = (_instance_in(HOLDS, key) for key, _ in keys.stored_values.pairs(*prefix_span(HOLDS)))
     closed = [prefix_span(instance) for instance in (*replacing, *held) if instance]
     start, end = prefix_span(PARTS)
     needed = (parts_prefix(instance, plan.upload) for instance, plan in plans.items() if plan.phase != "done")
     # Any part in a gap between the needed uploads is abandoned. The first such gap is enough for the next step. The
     # empty range `(end, end)` makes the loop also look at the gap after the last upload.
     for first, last in [*sorted(map(prefix_span, needed)), (end, end)]:
-        if keys.records.count(start, first):
+        if keys.stored_values.count(start, first):
             return Restores(replacing, closed, (start, first))
         start = last
     return Restores(replacing, closed, None)
@@ -108,14 +108,14 @@ def _instance_in(folder: bytes, key: bytes) -> bytes:
 
 
 def _plans_in(pairs: Iterable[tuple[bytes, bytes]]) -> dict[bytes, RestorePlan]:
-    found = ((_instance_in(PLANS, key), plan_in(value_of(record))) for key, record in pairs)
+    found = ((_instance_in(PLANS, key), plan_in(value_of(stored))) for key, stored in pairs)
     return {instance: plan for instance, plan in found if instance and plan}
 
 
 def mixed_at(keys: Keyspace, revision: int, view: View | None) -> list[Span]:
     """The key ranges of the instances that were being replaced at a revision, and that a fetch must not read.
 
-    view: the records as of that revision. If it is None, the history must still know the revision.
+    view: the stored values as of that revision. If it is None, the history must still know the revision.
     """
     # No restore has ended after the revision `restored_at`. For an earlier revision, the present plans may lack a
     # restore that was under way then, so read the plans of that revision.

@@ -29,8 +29,8 @@ from storage.kv.messages.index_entries import (
     trees_of,
 )
 from storage.kv.state.index_maps import LASTING, Entries, IndexMaps, stub_of
-from storage.kv.state.records import IS_TIMED, value_of
 from storage.kv.state.sorter import Sorter
+from storage.kv.state.stored_values import IS_TIMED, value_of
 
 ROW_BYTES: Final = 512
 """A large row takes longer to decode, so it counts as one more row for each so many bytes."""
@@ -48,10 +48,10 @@ class DecodedRows(NamedTuple):
 
     @classmethod
     def of(cls, table: bytes, pairs: Sequence[tuple[bytes, bytes]]) -> DecodedRows:
-        """Decode these keys and records."""
+        """Decode these keys and stored values."""
         start = len(table)
-        names, trees = [key[start:] for key, _ in pairs], trees_of([value_of(record) for _, record in pairs])
-        return cls(names, trees, {key[start:]: stub_of(record) for key, record in pairs if record[0] == IS_TIMED})
+        names, trees = [key[start:] for key, _ in pairs], trees_of([value_of(stored) for _, stored in pairs])
+        return cls(names, trees, {key[start:]: stub_of(stored) for key, stored in pairs if stored[0] == IS_TIMED})
 
 
 class TableIndex(Struct, eq=False, gc=False):
@@ -94,20 +94,21 @@ class TableIndex(Struct, eq=False, gc=False):
         return [entry.encode() + name] if entry else []
 
     def sort_keys(self, rows: Iterable[tuple[bytes, bytes | None]]) -> Iterator[tuple[bytes, bytes]]:
-        """Each sort key of these rows, with the row's record."""
-        for key, record in rows:
-            if record:
-                for sort_key in self.sort_keys_of(key, tree_of(value_of(record))):
-                    yield sort_key, record
+        """Each sort key of these rows, with the row's stored value."""
+        for key, stored in rows:
+            if stored:
+                for sort_key in self.sort_keys_of(key, tree_of(value_of(stored))):
+                    yield sort_key, stored
 
     def items_in(self, value: bytes) -> int:
         """How many items of a list it has to index for a row's JSON."""
         return min(self.definition.list_length(tree_of(value)), ROW_ITEMS_MAX) if self.definition.has_list else 0
 
-    def weight(self, record: bytes | None) -> int:
-        """How many small rows a record counts as: one for each indexed item but at least one, and more for its size."""
-        items = self.items_in(value_of(record)) if record and self.definition.has_list else 0
-        return (items or 1) + len(record or b"") // ROW_BYTES
+    def weight(self, stored: bytes | None) -> int:
+        """How many small rows a stored value counts as: one for each indexed item but at least one, and more for its
+        size."""
+        items = self.items_in(value_of(stored)) if stored and self.definition.has_list else 0
+        return (items or 1) + len(stored or b"") // ROW_BYTES
 
     def row_key(self, sort_key: bytes) -> bytes:
         """The key of the row at a sort key."""

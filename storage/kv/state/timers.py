@@ -1,6 +1,6 @@
 """The keys that have a deadline (deadlines.py), sorted by it: which are due, and when the next one is.
 
-The timers follow from the records alone, so every server expires the same keys in the same order.
+The timers follow from the stored values alone, so every server expires the same keys in the same order.
 
 A *waiting item* is an item of a queue that is delayed, or *claimed* by a consumer. At its deadline it returns to its
 queue, whereas any other key is deleted.
@@ -16,7 +16,7 @@ from itertools import islice
 from storage.kv.state.deadlines import LOG_TIME_BASE, is_claim, is_waiting_item
 from storage.kv.state.queue_timers import DEADLINE_BYTES, END, QueueTimers
 from storage.kv.state.sorted_map import SortedMap
-from storage.levels import QUEUE_TURNS_LEVEL
+from storage.levels import FAIR_QUEUES_LEVEL
 
 
 class Timers:
@@ -94,12 +94,12 @@ class Timers:
     def due(self, wall_ms: int, most: int, level: int = 1) -> list[bytes]:
         """At most `most` keys that are due, in the order in which a step ends them.
 
-        Items come first, so that many expiring keys do not delay a job. From QUEUE_TURNS_LEVEL on, the queues take
+        Items come first, so that many expiring keys do not delay a job. From FAIR_QUEUES_LEVEL on, the queues take
         turns, so that the backlog of one queue does not delay the others.
         """
         end = _timer(wall_ms + 1)
-        if level >= QUEUE_TURNS_LEVEL:
-            items = [timer[DEADLINE_BYTES:] for timer in islice(self._queues.in_turns(end, most), most)]
+        if level >= FAIR_QUEUES_LEVEL:
+            items = [timer[DEADLINE_BYTES:] for timer in islice(self._queues.round_robin(end, most), most)]
         else:
             items = _keys(islice(self._waiting_items.pairs(b"", end), most))
         return items + self.due_rows(wall_ms, most - len(items))
@@ -160,7 +160,7 @@ class Timers:
         self.claim_count = len(self._claims)
 
     def copy(self) -> Timers:
-        """The same timers, in sets that share their blocks with these."""
+        """The same timers, in sets that share their segments with these."""
         made = Timers()
         made._waiting_items, made._expiring_keys, made._claims = (timers.copy() for timers in self.sets())
         made._queues = self._queues.copy()

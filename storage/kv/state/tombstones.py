@@ -1,7 +1,7 @@
 """Remembers roughly which keys were removed by changes that the history has dropped.
 
-A put leaves its revision in its key's record, but a removal leaves nothing. With records and tombstones together, a
-server can tell that a watch has missed nothing, however much was written to other keys.
+A put leaves its revision in its key's stored value, but a removal leaves nothing. With stored values and tombstones
+together, a server can tell that a watch has missed nothing, however much was written to other keys.
 
 The number of tombstones is limited, so the closest ones are joined. They may therefore report a removal that never
 happened, but never hide one. For example, the removals of "a1" at revision 5 and of "a9" at revision 7 may become the

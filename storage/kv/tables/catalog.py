@@ -35,7 +35,7 @@ from storage.kv.messages.protocol import Failed
 from storage.kv.state.claims import DeadLetterReason
 from storage.kv.state.keyed_jobs import blocked_prefix, read_locator
 from storage.kv.state.keyspace import Keyspace
-from storage.kv.state.records import key_value, revision_of, value_of
+from storage.kv.state.stored_values import key_value, revision_of, value_of
 
 PAGE: Final = 50
 PREVIEW_BYTES: Final = 400
@@ -92,14 +92,14 @@ class _PermittedKeys:
         for start, end in sorted(prefix_span(key_bytes(prefix)) for prefix in query.within):
             if not self.allowed or start >= self.allowed[-1][1]:
                 self.allowed.append((start, end))
-        self._place = b""
+        self._position = b""
         """The key at which the walk goes on."""
         self._window: list[tuple[bytes, bytes]] = []
         self._covered: Span = b"", b""
         """The window has every permitted key of this range."""
 
     def pairs(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
-        """The keys of a range with their records."""
+        """The keys of a range with their stored values."""
         spans = self._spans(start, end)[:: -1 if reverse else 1]
         return chain.from_iterable(self._search(span, reverse=reverse) for span in spans)
 
@@ -109,18 +109,18 @@ class _PermittedKeys:
         If the work reaches its limit, the walk ends early and sets `answer.next`. It always yields at least one key
         that is there, so a client that asks again makes progress.
         """
-        self._place, steps = start, 0
-        while pair := self._first(self._place):
+        self._position, steps = start, 0
+        while pair := self._first(self._position):
             if steps == _STEPS_MAX or (steps and self.searches > _SEARCHES_MAX):
                 answer.next = key_text(pair[0])
                 return
             steps += 1
-            self._place = pair[0] + b"\0"
+            self._position = pair[0] + b"\0"
             yield pair
 
     def skip(self, prefix: bytes) -> None:
         """Let the walk go on after the keys with a prefix."""
-        self._place = prefix_span(prefix)[1]
+        self._position = prefix_span(prefix)[1]
 
     def _first(self, start: bytes) -> tuple[bytes, bytes] | None:
         """The first permitted pair from a key on. It fetches a new window if the present one cannot tell."""
@@ -198,13 +198,13 @@ def _named(view: _PermittedKeys, key: bytes) -> bytes:
 
 def _add_fields(answer: Catalog, view: _PermittedKeys, start: bytes, *, only_queues: bool) -> None:
     """Add a group for each plain field and table, and for each state of a queue's items."""
-    for key, record in view.walk(start, answer):
+    for key, stored in view.walk(start, answer):
         # replicated/CLASS/INSTANCE/FIELD/KEY
         parts = key.split(b"/", 4)
         if len(parts) < 5:
             # Four parts make a plain field, unless the name begins with "~" as Quorate's own keys do.
             if len(parts) == 4 and not (only_queues or parts[3].startswith(b"~")):
-                answer.groups.append(CatalogGroup(key_text(key), "value", 1, _row(view, key, record)))
+                answer.groups.append(CatalogGroup(key_text(key), "value", 1, _row(view, key, stored)))
             continue
         folder = parts[3]
         if folder == _SIDE:
@@ -220,7 +220,7 @@ def _add_fields(answer: Catalog, view: _PermittedKeys, start: bytes, *, only_que
             field_prefix = group_prefix = key.removesuffix(parts[4])
             kind = _kind_of_field(folder, parts[4], only_queues=only_queues)
         if kind:
-            first = _first_row(view, kind, field_prefix, (key, record), only_queues=only_queues)
+            first = _first_row(view, kind, field_prefix, (key, stored), only_queues=only_queues)
             span = prefix_span(group_prefix)
             # An item that has failed before says so in its key. Only the keys that the walk has fetched anyway are
             # looked at, so `retried` is a lower bound.
@@ -251,10 +251,10 @@ def _first_row(
         return _longest_blocked(view, key_text(field_prefix))
     if kind not in ("ready", "table"):
         return None
-    key, record = first_pair
-    row = _row(view, key, record, 0 if only_queues else PREVIEW_BYTES)
+    key, stored = first_pair
+    row = _row(view, key, stored, 0 if only_queues else PREVIEW_BYTES)
     if kind == "ready" and tag_in(row.key):
-        return _with_age(view, row, record)
+        return _with_age(view, row, stored)
     return row
 
 
@@ -267,18 +267,18 @@ def _longest_blocked(view: _PermittedKeys, queue: str) -> CatalogRow | None:
     if not view.count(*span):
         return None
     blocked = islice(view.pairs(*span), _BLOCKED_MAX)
-    rows = (_with_age(view, _row(view, key, record, 0), record) for key, record in blocked)
+    rows = (_with_age(view, _row(view, key, stored, 0), stored) for key, stored in blocked)
     return min(rows, key=lambda row: row.waits_since, default=None)
 
 
-def _with_age(view: _PermittedKeys, job: CatalogRow, record: bytes) -> CatalogRow:
+def _with_age(view: _PermittedKeys, job: CatalogRow, stored: bytes) -> CatalogRow:
     """Set the revision from which a job with a key has waited, which includes the wait of the jobs that it replaced.
 
     If the job kept its item, that is the item's creation. Otherwise the key's *locator*, which the store keeps for all
     jobs of one key, has noted the revision as `due_since`.
     """
     view.searches += 1
-    created = key_value(b"", record).create_revision
+    created = key_value(b"", stored).create_revision
     notes = read_locator(view.keys, queue_of(job.key), key_bytes(locator_key_of(job.key))).notes
     return replace(job, first_revision=min(created, notes.due_since or created))
 
@@ -289,19 +289,19 @@ def _add_rows(answer: Catalog, view: _PermittedKeys, start: bytes, *, reverse: b
         # Go back by a page, and then read forwards as usual.
         start = min(islice(view.pairs(view.start, start or view.end, reverse=True), PAGE), default=(b"",))[0]
     pairs = [*islice(view.pairs(start, view.end), PAGE + 1)]
-    answer.rows = [_row(view, key, record, failure=_failure(view, key)) for key, record in pairs[:PAGE]]
+    answer.rows = [_row(view, key, stored, failure=_failure(view, key)) for key, stored in pairs[:PAGE]]
     answer.total, answer.before = view.count(view.start, view.end), view.count(view.start, start)
     answer.previous = key_text(start) if answer.before else ""
     answer.next = key_text(pairs[PAGE][0]) if len(pairs) > PAGE else ""
 
 
 def _row(
-    view: _PermittedKeys, key: bytes, record: bytes, most: int = PREVIEW_BYTES, failure: tuple[str, int] | None = None
+    view: _PermittedKeys, key: bytes, stored: bytes, most: int = PREVIEW_BYTES, failure: tuple[str, int] | None = None
 ) -> CatalogRow:
     """A key with the first `most` bytes of its value."""
-    value = value_of(record)
+    value = value_of(stored)
     return CatalogRow(
-        key_text(key), value[:most], len(value), revision_of(record), view.keys.wall_deadline(record), failure
+        key_text(key), value[:most], len(value), revision_of(stored), view.keys.wall_deadline(stored), failure
     )
 
 
@@ -312,8 +312,8 @@ def _failure(view: _PermittedKeys, key: bytes) -> tuple[str, int] | None:
     if len(parts) < 7 or parts[3] != _SIDE or parts[5] != b"failed":
         return None
     noted = b"/".join([*parts[:5], b"errors", parts[6]])
-    record = view.keys.record(noted) if any(start <= noted < end for start, end in view.allowed) else None
-    if record is None:
+    stored = view.keys.stored(noted) if any(start <= noted < end for start, end in view.allowed) else None
+    if stored is None:
         return None
-    failure = DeadLetterReason.of(value_of(record))
+    failure = DeadLetterReason.of(value_of(stored))
     return failure.error[:ERROR_CHARS_MAX], failure.attempts

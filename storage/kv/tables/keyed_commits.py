@@ -27,7 +27,7 @@ from storage.kv.messages.protocol import Failed
 from storage.kv.state.claims import state_prefix
 from storage.kv.state.keyed_jobs import JobsOfKey, read_locator
 from storage.kv.state.keyspace import Keyspace
-from storage.kv.state.records import key_value
+from storage.kv.state.stored_values import key_value
 from storage.levels import JOB_NOTES_LEVEL
 from transport import frozen_texts
 
@@ -81,7 +81,7 @@ def plain_writes(keys: Keyspace, commit: Commit, stems: dict[str, str], revision
         if isinstance(job, int):  # The new job is the append at this position.
             # The new job takes the place of a ready job. If it went to the end each time, a key that is appended often
             # would never get to the front of a backlog.
-            keeps_place = is_waiting and old.waiting.startswith(queue) and keys.record(key_bytes(old.waiting))
+            keeps_place = is_waiting and old.waiting.startswith(queue) and keys.stored(key_bytes(old.waiting))
             place = without_tag(old.waiting) if keeps_place else places[job]
             new = places[job] = place + tag
         else:
@@ -103,18 +103,18 @@ def _notes_after(keys: Keyspace, old: Locator, new: str, delay_ms: int) -> KeyNo
     """
     if not new:  # The commit has appended a job, and then cancelled it.
         return KeyNotes(is_cancelled=True)
-    if not any(job and keys.records.get(key_bytes(job)) for job in (old.waiting, old.claimed)):
+    if not any(job and keys.stored_values.get(key_bytes(job)) for job in (old.waiting, old.claimed)):
         return KeyNotes()  # A locator outlasts a job that was deleted by hand.
     if delay_ms > _LONG_DELAY_MS:
         # A running job keeps its count, or a job that appends itself for tomorrow could fail for ever.
-        is_running = old.claimed and keys.records.get(key_bytes(old.claimed))
+        is_running = old.claimed and keys.stored_values.get(key_bytes(old.claimed))
         return KeyNotes(old.notes.failures if is_running else 0, is_cancelled=old.notes.is_cancelled)
     if delay_ms > _SHORT_DELAY_MS:
         return old.notes._replace(due_since=0)
     # A ready job is replaced by an item with another key, so the notes have to remember since when it has waited.
     leaves_place = old.waiting != new and old.waiting.startswith(queue_of(new))
-    if leaves_place and not old.notes.due_since and (record := keys.record(key_bytes(old.waiting))):
-        return old.notes._replace(due_since=key_value(b"", record).create_revision)
+    if leaves_place and not old.notes.due_since and (stored := keys.stored(key_bytes(old.waiting))):
+        return old.notes._replace(due_since=key_value(b"", stored).create_revision)
     return old.notes
 
 
@@ -141,5 +141,5 @@ def note_deleted(keys: Keyspace, revision: int, deleted: list[str]) -> None:
     for key in deleted:
         item = key_bytes(key)
         # An item that the same commit has written again still belongs in its locator.
-        if not keys.records.get(item) and (jobs := JobsOfKey.of(keys, queue_of(key), item)):
+        if not keys.stored_values.get(item) and (jobs := JobsOfKey.of(keys, queue_of(key), item)):
             jobs.note_removal(revision, item)

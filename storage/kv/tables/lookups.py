@@ -6,15 +6,15 @@ its indexed values as text, followed by the row's name. For the row `ann` in an 
 
     replicated/CLASS/INSTANCE/~index/TABLE/DIGEST/sOslo#ann
 
-An index maps each sort key to a *stub*, which has only the row's deadline. So a read looks up each row's record in the
-store. An index can be read once it is *ready*, which is when its build has set `next_row` to None.
+An index maps each sort key to a *stub*, which has only the row's deadline. So a read looks up each row's stored value
+in the store. An index can be read once it is *ready*, which is when its build has set `next_row` to None.
 
 An index has only its present entries. To read it at an earlier revision, `Lookups` asks the history which rows have
 changed since. It leaves out the entries that those rows have now, and merges in the entries that they had then. If
-`ann` has since moved from Oslo to Rome, it hides `sRome#ann`, and adds `sOslo#ann` with her old record.
+`ann` has since moved from Oslo to Rome, it hides `sRome#ann`, and adds `sOslo#ann` with her old stored value.
 
 A key is *overdue* from its deadline until the store removes it, and `view_of` hides the entries of such rows. A *frozen
-view* is a copy of the records that a long call reads at one revision.
+view* is a copy of the stored values that a long call reads at one revision.
 
 The module also serves reservations, which need the virtual keys that a commit writes (`touched`) and the first key of a
 range (`first_sort_key`). And it answers a client's search for duplicates in an index (`first_duplicates`).
@@ -34,7 +34,7 @@ from storage.kv.messages.protocol import Failed
 from storage.kv.state.indexes import COMMAND_ITEMS_MAX
 from storage.kv.state.keyspace import Keyspace
 from storage.kv.state.overdue import View, unless_overdue, view_of
-from storage.kv.state.records import revision_of, text_rows, value_of
+from storage.kv.state.stored_values import revision_of, text_rows, value_of
 from storage.kv.state.table_index import TableIndex
 from storage.kv.tables.offsets import skip, skip_near
 
@@ -57,7 +57,7 @@ class _AtRevision(NamedTuple):
     changed: set[bytes]
     """The new sort keys of the rows that have changed since the fetch's revision. Reads leave these out."""
     before: list[tuple[bytes, bytes]]
-    """The old sort keys and records of those rows, in order. Reads merge these in."""
+    """The old sort keys and stored values of those rows, in order. Reads merge these in."""
     after: list[bytes]
     """The sort keys in `changed` that `entries` shows, in order, for `size` to subtract. A sort key is missing here if
     `entries` hides it as overdue."""
@@ -79,25 +79,27 @@ class _AtRevision(NamedTuple):
         return skip(self.entries, span, offset, reverse=reverse)
 
     def sort_keys(self, start: bytes, end: bytes, *, reverse: bool) -> Iterator[tuple[bytes, bytes]]:
-        """The sort keys of a range in order. Each is paired with a stub or a record, which the caller ignores."""
+        """The sort keys of a range in order. Each is paired with a stub or a stored value, which the caller ignores."""
         before = self.before[bisect_left(self.before, (start,)) : bisect_left(self.before, (end,))]
         kept = (pair for pair in self.entries.pairs(start, end, reverse=reverse) if pair[0] not in self.changed)
         return iter(merge(kept, reversed(before) if reverse else before, reverse=reverse))
 
-    def first(self, records: View, start: bytes, end: bytes, limit: int, *, reverse: bool) -> tuple[_Pairs, bool]:
-        """The first sort keys of a range with the records of their rows, and whether more follow."""
+    def first(self, stored_values: View, start: bytes, end: bytes, limit: int, *, reverse: bool) -> tuple[_Pairs, bool]:
+        """The first sort keys of a range with the stored values of their rows, and whether more follow."""
         entries = self.entries.pairs(start, end, reverse=reverse)
         if not (self.changed or self.before):
             # This is the usual case. Each row may lie in a compressed page of its own, so the rows are read together,
             # and none is read only to see that more follow.
             sort_keys = [sort_key for sort_key, _ in islice(entries, limit)]
-            found = records.get_all(self.source.row_keys(sort_keys))
+            found = stored_values.get_all(self.source.row_keys(sort_keys))
             if all(found):
                 return [*zip(sort_keys, filter(None, found), strict=True)], any(islice(entries, 1))
-            # A row is missing from the records, so begin again on the general path, which skips it.
+            # A row is missing from the stored values, so begin again on the general path, which skips it.
             entries = self.entries.pairs(start, end, reverse=reverse)
         before = self.before[bisect_left(self.before, (start,)) : bisect_left(self.before, (end,))]
-        kept = _with_records(self.source, records, (pair for pair in entries if pair[0] not in self.changed))
+        kept = _with_stored_values(
+            self.source, stored_values, (pair for pair in entries if pair[0] not in self.changed)
+        )
         pairs = merge(kept, reversed(before) if reverse else before, reverse=reverse)
         return [*islice(pairs, limit)], any(islice(pairs, 1))
 
@@ -114,14 +116,14 @@ class Lookups:
         self._keys, self._revision = keys, revision
         self._read: dict[bytes, _AtRevision] = {} if view is None else _frozen.setdefault(view, {})
         self._is_frozen = view is not None
-        # The present records also serve an earlier revision, because only the rows that have not changed are read
+        # The present stored values also serve an earlier revision, because only the rows that have not changed are read
         # there.
-        self._records = keys.records if view is None else view
+        self._stored_values = keys.stored_values if view is None else view
 
     def first(
         self, start: str, end: str, limit: int, offset: int = 0, *, reverse: bool
     ) -> tuple[_Pairs, bool] | Unindexed | Failed:
-        """The first virtual keys of a range with the records of their rows, and whether more follow."""
+        """The first virtual keys of a range with the stored values of their rows, and whether more follow."""
         name = index_of(start)
         key, index = key_bytes(name), self._index(name)
         if not isinstance(index, _AtRevision):
@@ -129,9 +131,9 @@ class Lookups:
         span = _span(key, start, end)
         if offset:
             span = index.skip(span, offset, reverse=reverse)
-        pairs, has_more = index.first(self._records, *span, limit, reverse=reverse)
+        pairs, has_more = index.first(self._stored_values, *span, limit, reverse=reverse)
         key += b"/"
-        return [(key + sort_key, record) for sort_key, record in pairs], has_more
+        return [(key + sort_key, stored) for sort_key, stored in pairs], has_more
 
     def count(self, start: str, end: str) -> int | Unindexed | Failed:
         """How many virtual keys a range has."""
@@ -165,13 +167,13 @@ class Lookups:
         if revision < keys.history.floor:
             return None
         changes = [*islice(keys.history.within(prefix_span(index.table), revision), UNDONE_ROWS_MAX + 1)]
-        # The oldest change of a row comes last here, so `olds` has each row's record at the revision.
+        # The oldest change of a row comes last here, so `olds` has each row's stored value at the revision.
         olds = {change.key: change.before for change in reversed(changes)}
-        news = keys.records.get_all(olds)
-        records = [*filter(None, chain(olds.values(), news))]
-        if len(changes) > UNDONE_ROWS_MAX or sum(map(len, records)) > UNDONE_BYTES_MAX:
+        news = keys.stored_values.get_all(olds)
+        stored_values = [*filter(None, chain(olds.values(), news))]
+        if len(changes) > UNDONE_ROWS_MAX or sum(map(len, stored_values)) > UNDONE_BYTES_MAX:
             return None
-        if index.definition.has_list and sum(map(index.items_in, map(value_of, records))) > _UNDONE_ITEMS_MAX:
+        if index.definition.has_list and sum(map(index.items_in, map(value_of, stored_values))) > _UNDONE_ITEMS_MAX:
             return None
         cutoff_ms = keys.cutoffs.at(revision)
         # A row that was overdue at that revision had no entry that a read could see.
@@ -208,8 +210,8 @@ def outdated_lookups(
             # One more pair shows that there are too many. A negative count never holds, but `islice` would raise for
             # it.
             pairs = [*islice(found, abs(count) + 1)]
-            rows = _with_records(index, keys.records, pairs)
-            holds = len(pairs) == count and all(revision_of(record) <= revision for _, record in rows)
+            rows = _with_stored_values(index, keys.stored_values, pairs)
+            holds = len(pairs) == count and all(revision_of(stored) <= revision for _, stored in rows)
         else:  # An empty range is common, because a command looks up each new unique value. No row has to be read.
             holds = next(found, None) is None
         if not holds:
@@ -227,8 +229,8 @@ def touched(keys: Keyspace, writes: Mapping[str, Write]) -> list[str]:
         indexes = keys.indexes.of_row(key)
         if not indexes:
             continue
-        record = keys.records.get(key)
-        old_value = record and value_of(record)
+        stored = keys.stored_values.get(key)
+        old_value = stored and value_of(stored)
         # A tree is a row's decoded JSON. A write that is not bytes is a delete, or an addition to a counter.
         trees = [tree_of(value) for value in (old_value, write) if isinstance(value, bytes)]
         for index in indexes:
@@ -268,16 +270,19 @@ def first_duplicates(keys: Keyspace, query: DuplicateFetch) -> Fetched | Unindex
             break
         previous, found = entry, [(sort_key, stub)]
     rows = text_rows(
-        [(index.key + b"/" + sort_key, record) for sort_key, record in _with_records(index, keys.records, found)]
+        [
+            (index.key + b"/" + sort_key, stored)
+            for sort_key, stored in _with_stored_values(index, keys.stored_values, found)
+        ]
     )
     return Fetched([], [(rows, any(islice(pairs, 1)))], [], keys.revision)
 
 
-def _with_records(
-    index: TableIndex, records: View, entries: Iterable[tuple[bytes, bytes]]
+def _with_stored_values(
+    index: TableIndex, stored_values: View, entries: Iterable[tuple[bytes, bytes]]
 ) -> Iterator[tuple[bytes, bytes]]:
-    """The sort keys of these entries, with the records of their rows."""
-    return ((sort_key, record) for sort_key, _ in entries if (record := records.get(index.row_key(sort_key))))
+    """The sort keys of these entries, with the stored values of their rows."""
+    return ((sort_key, stored) for sort_key, _ in entries if (stored := stored_values.get(index.row_key(sort_key))))
 
 
 def _ready(keys: Keyspace, name: str) -> TableIndex | Unindexed:
@@ -285,11 +290,14 @@ def _ready(keys: Keyspace, name: str) -> TableIndex | Unindexed:
     index = keys.indexes.get(key_bytes(name))
     if index is None:
         # "missing" tells the client to write the definition. That cannot help if the key exists and has got no index.
-        can_have = keys.indexes.is_on and keys.record(key_bytes(name)) is None
+        can_have = keys.indexes.is_on and keys.stored(key_bytes(name)) is None
         return Unindexed(name, "missing" if can_have else "unavailable")
     if index.next_row is None:
         return index
-    done, rows = keys.records.count(index.table, index.next_row), keys.records.count(*prefix_span(index.table))
+    done, rows = (
+        keys.stored_values.count(index.table, index.next_row),
+        keys.stored_values.count(*prefix_span(index.table)),
+    )
     return Unindexed(name, "building", done, rows)
 
 

@@ -44,7 +44,7 @@ from storage.kv.messages.layout import RESERVATIONS_KEY
 from storage.kv.messages.protocol import VALUE_BYTES_MAX
 from storage.kv.state.claims import MayTake, queues_holding_back
 from storage.kv.state.keyspace import Keyspace
-from storage.kv.state.records import value_of
+from storage.kv.state.stored_values import value_of
 from storage.kv.tables.lookups import first_sort_key
 from storage.levels import FAIR_RESERVATIONS_LEVEL, ROW_RESERVATIONS_LEVEL
 from transport.util.decoding import UNDECODABLE
@@ -133,13 +133,13 @@ class SpanReservations:
         self._queue: list[SpanReservation] = []
         self._stored = None
         """The key's value as it is in the store, or None if the key does not exist."""
-        if record := keys.record(self._key):
-            self._stored = value_of(record)
+        if stored := keys.stored(self._key):
+            self._stored = value_of(stored)
             # Drop the reservations that have run out. Also drop those that end later than `book` would ever set,
             # because they came with a restore and are by another cluster's clock.
             now, horizon = keys.time_ms, keys.time_ms + 2 * HOLD_MAX_MS
-            stored = self.decoded(self._stored)
-            self._queue = [held for held in stored if max(now, held.from_ms) < held.until_ms <= horizon]
+            saved = self.decoded(self._stored)
+            self._queue = [held for held in saved if max(now, held.from_ms) < held.until_ms <= horizon]
 
     @classmethod
     def decoded(cls, value: bytes) -> list[SpanReservation]:
@@ -279,9 +279,9 @@ class Reservations(SpanReservations):
         first, last = key_bytes(start), key_bytes(end)
         prefix = first[: len(last)]
         if last.startswith(first):  # A rising scan has read from the start of a prefix up to one of its rows.
-            pairs = self._keys.records.pairs(first, prefix_span(first)[1])
+            pairs = self._keys.stored_values.pairs(first, prefix_span(first)[1])
         elif prefix_span(prefix)[1] == last:  # A falling scan has read from the end of a prefix.
-            pairs = self._keys.records.pairs(prefix, last, reverse=True)
+            pairs = self._keys.stored_values.pairs(prefix, last, reverse=True)
         else:
             return None
         return next(((key_text(key), key_text(key) + "\0") for key, _ in pairs), None)
@@ -341,18 +341,18 @@ class FairReservations(Reservations):
         - If it is admitted and leaves items for the others, their place becomes a turn.
         """
         now, span = self._keys.time_ms, _all_of(claim.queue)
-        place = next((place for place in self._consumers() if place.start == claim.queue), None)
+        slot = next((slot for slot in self._consumers() if slot.start == claim.queue), None)
         is_free = self.holder(claim.queue) is None
         ready = self._keys.visible.count(*map(key_bytes, span))
         if not is_free:
-            if ready and not place:
+            if ready and not slot:
                 # The place goes to the end. In a full queue it replaces the last call, which has to book again.
                 self._queue.insert(RESERVATIONS_MAX - 1, Reservation(_CONSUMERS, span[0], "", now, now + HOLD_MAX_MS))
                 del self._queue[RESERVATIONS_MAX:]
-        elif place and ready <= len(claim.tokens):
-            self._queue.remove(place)
-        elif place and not place.end:
-            self._begin_turn(place)
+        elif slot and ready <= len(claim.tokens):
+            self._queue.remove(slot)
+        elif slot and not slot.end:
+            self._begin_round(slot)
         self._save(self._keys.revision + 1)
         return is_free
 
@@ -360,25 +360,25 @@ class FairReservations(Reservations):
         """As at level 4. A call that has lost on items also waits for the end of their consumers' turn."""
         now, wait_ms = self._keys.time_ms, super().book(lost, reads, blocker)
         own = self.own()
-        for place in self._consumers():
-            if own and self._ticket.hold_ms > 0 and overlaps(own.ranges, *_all_of(place.start)):
+        for slot in self._consumers():
+            if own and self._ticket.hold_ms > 0 and overlaps(own.ranges, *_all_of(slot.start)):
                 # The consumers have waited a whole cycle for this call, and it has lost although nobody blocks it.
                 # Their waiting does not help the call, so they get their turn.
-                if not (place.end or blocker) and now >= max(place.from_ms, own.from_ms) + _CYCLE_MS:
-                    self._begin_turn(place)
-                if place.end:  # It is the consumers' turn, so the call waits, and its reservation has to last longer.
-                    wait_ms = max(wait_ms, min(place.until_ms - now, _CYCLE_MS))
+                if not (slot.end or blocker) and now >= max(slot.from_ms, own.from_ms) + _CYCLE_MS:
+                    self._begin_round(slot)
+                if slot.end:  # It is the consumers' turn, so the call waits, and its reservation has to last longer.
+                    wait_ms = max(wait_ms, min(slot.until_ms - now, _CYCLE_MS))
                     self.hold(wait_ms, goes_last=False)
         return wait_ms
 
     def _consumers(self) -> list[SpanReservation]:
         return [held for held in self._queue if held.owner == _CONSUMERS]
 
-    def _begin_turn(self, place: SpanReservation) -> None:
+    def _begin_round(self, slot: SpanReservation) -> None:
         """Turn the consumers' place into a turn, which lasts as long as they have waited, and at most _CYCLE_MS."""
         now = self._keys.time_ms
-        place.end, place.until_ms = _all_of(place.start)[1], now + min(now - place.from_ms, _CYCLE_MS)
-        self._queue.sort(key=lambda held: held is not place)  # It moves to the front.
+        slot.end, slot.until_ms = _all_of(slot.start)[1], now + min(now - slot.from_ms, _CYCLE_MS)
+        self._queue.sort(key=lambda held: held is not slot)  # It moves to the front.
 
     def _save(self, revision: int) -> None:
         if all(held.owner == _CONSUMERS for held in self._queue):
@@ -491,7 +491,7 @@ def reservations_of(keys: Keyspace, ticket: Ticket, level: int) -> SpanReservati
     kind = FairReservations if level >= FAIR_RESERVATIONS_LEVEL else Reservations
     if type(ticket) is WideTicket and ticket.other_keys:
         # A batch of many instances names all their keys, and nearly always finds none.
-        if ticket.hold_ms <= 0 and not any(keys.records.get_all(all_key_bytes(ticket.keys))):
+        if ticket.hold_ms <= 0 and not any(keys.stored_values.get_all(all_key_bytes(ticket.keys))):
             return None
         return WideReservations(keys, ticket, kind)
     if level < ROW_RESERVATIONS_LEVEL:
@@ -532,7 +532,7 @@ def _holder(keys: Keyspace, queue: str) -> SpanReservation | None:
 def _seen_by_consumers(keys: Keyspace, queue: str) -> FairReservations | None:
     """The reservations of a queue's instance, with a ticket for its consumers; None if there are none."""
     key = f"{queue.rsplit('/', 2)[0]}/{RESERVATIONS_KEY}"
-    return FairReservations(keys, Ticket(key, _CONSUMERS, 0, 0)) if keys.record(key_bytes(key)) else None
+    return FairReservations(keys, Ticket(key, _CONSUMERS, 0, 0)) if keys.stored(key_bytes(key)) else None
 
 
 def _all_of(prefix: str) -> Range:

@@ -56,8 +56,8 @@ from storage.kv.messages.restore_protocol import (
 from storage.kv.messages.topic_keys import TOPIC_RESTORED, topic_of_last_id
 from storage.kv.state.deadlines import is_claim, is_waiting_item
 from storage.kv.state.keyspace import Keyspace
-from storage.kv.state.records import deadline_of, first_head, revision_of, value_of
 from storage.kv.state.restoring import HOLDS, PLANS, key_in, parts_prefix, restores_of
+from storage.kv.state.stored_values import deadline_of, first_head, revision_of, value_of
 from transport import frozen_texts
 
 IDLE_MS: Final = 600_000
@@ -91,8 +91,8 @@ def apply_restore(keys: Keyspace, command: RestoreInstance) -> Changed | CommitC
     plan_key, hold_key = key_in(PLANS, instance), key_in(HOLDS, instance)
     if keys.overdue_ms:
         keys.settle([plan_key, hold_key, part_key, instance + _MARKER])
-    record = keys.records.get(plan_key)
-    plan = plan_in(value_of(record)) if record else None
+    stored = keys.stored_values.get(plan_key)
+    plan = plan_in(value_of(stored)) if stored else None
     is_own = plan is not None and plan.upload == command.upload
     if not is_own and command.step != "begin":
         return Failed("not_found", frozen_texts.RESTORE_GONE.format(IDLE_MS // 60_000))
@@ -131,11 +131,11 @@ def _go_on_with_upload(
         case "hold":
             keys.put(revision, hold_key, b"", deadline=keys.wall_ms + HOLD_MS)
         case "commit":
-            stored = keys.records.count(*prefix_span(parts_prefix(instance, plan.upload)))
+            stored = keys.stored_values.count(*prefix_span(parts_prefix(instance, plan.upload)))
             # The client, the plan and the store have to agree on the number of parts.
             if not 0 < command.number == plan.parts == stored:
                 return Failed("bad_request", frozen_texts.PARTS_MISSING.format(stored, command.number))
-            if isinstance(command, PatchInstance) and command.held_at not in (0, revision_of(keys.record(hold_key))):
+            if isinstance(command, PatchInstance) and command.held_at not in (0, revision_of(keys.stored(hold_key))):
                 return Failed("conflict", frozen_texts.HOLD_ENDED)
             keys.put(revision, instance + _MARKER, b"", deadline=0)
             keys.remove(revision, hold_key)
@@ -188,7 +188,7 @@ def take_restore_step(keys: Keyspace) -> None:
     if restores.replacing:
         _replace_some(keys, *min(restores.replacing.items(), key=lambda pair: pair[1].parts - pair[1].part))
     elif restores.abandoned:
-        parts = [key for key, _ in islice(keys.records.pairs(*restores.abandoned), _DROPPED_PARTS)]
+        parts = [key for key, _ in islice(keys.stored_values.pairs(*restores.abandoned), _DROPPED_PARTS)]
         keys.settle(parts)
         keys.remove_all(keys.revision + 1, parts)
 
@@ -202,8 +202,8 @@ def _replace_some(keys: Keyspace, instance: bytes, plan: RestorePlan) -> None:
     part_key = _part_key(instance, plan.upload, plan.part)
     if keys.overdue_ms:
         keys.settle([key_in(PLANS, instance), part_key, instance + _MARKER])
-    record = keys.records.get(part_key)
-    part = _part_in(instance, value_of(record)) if record else None
+    stored = keys.stored_values.get(part_key)
+    part = _part_in(instance, value_of(stored)) if stored else None
     if part is None:  # All parts are used up.
         _finish(keys, instance, plan)
         return
@@ -248,19 +248,19 @@ def _replace_rows(keys: Keyspace, instance: bytes, part: InstancePart, cursor: b
     # A step ends once it has cost enough in index entries (`room`), in changes, in visited keys or in bytes.
     changes: dict[bytes, _Row | None] = {}  # None deletes the key.
     room, size, next_cursor = keys.indexes.step_limit(), 0, None
-    for visited, (key, record) in enumerate(_side_by_side(keys, spans, wanted)):
+    for visited, (key, stored) in enumerate(_side_by_side(keys, spans, wanted)):
         if room <= 0 or len(changes) >= STEP_KEYS_MAX or visited >= 2 * STEP_KEYS_MAX or size >= _STEP_BYTES_MAX:
             next_cursor = key[len(instance) :]
             break
-        size += len(record)
+        size += len(stored)
         row = wanted.get(key)
-        if _stays(keys, instance, key, record, row):
+        if _stays(keys, instance, key, stored, row):
             continue
         changes[key] = row
-        # If the store has indexes, both the old entries and the new ones cost. `step_cost` wants a record, so the new
-        # value gets a dummy head.
-        if keys.indexes.of_table and record:
-            room -= keys.indexes.step_cost(key, record)
+        # If the store has indexes, both the old entries and the new ones cost. `step_cost` wants a stored value, so the
+        # new value gets a dummy head.
+        if keys.indexes.of_table and stored:
+            room -= keys.indexes.step_cost(key, stored)
         if keys.indexes.of_table and row:
             room -= keys.indexes.step_cost(key, first_head(1) + row[0])
     _write(keys, changes)
@@ -268,27 +268,28 @@ def _replace_rows(keys: Keyspace, instance: bytes, part: InstancePart, cursor: b
 
 
 def _side_by_side(keys: Keyspace, spans: list[Span], wanted: dict[bytes, _Row]) -> Iterator[tuple[bytes, bytes]]:
-    """Each key that the store has or should have, in order, with its present record or an empty one."""
-    stored = chain.from_iterable(keys.records.pairs(*span) for span in spans)
+    """Each key that the store has or should have, in order, with its present stored value or an empty one."""
+    stored = chain.from_iterable(keys.stored_values.pairs(*span) for span in spans)
     both = merge(stored, ((key, b"") for key in sorted(wanted)), key=itemgetter(0))
     # `merge` is stable, so of two equal keys the stored one comes first.
     return (next(same) for _, same in groupby(both, itemgetter(0)))
 
 
-def _stays(keys: Keyspace, instance: bytes, key: bytes, record: bytes, row: _Row | None) -> bool:
-    """Whether a key needs no change. `record` is its present record or empty, and `row` is what the backup has."""
+def _stays(keys: Keyspace, instance: bytes, key: bytes, stored: bytes, row: _Row | None) -> bool:
+    """Whether a key needs no change. `stored` is its present stored value or empty, and `row` is what the backup
+    has."""
     if key == instance + _MARKER:
         return True
-    if not record:
+    if not stored:
         return False  # Only the backup has the key.
     if key.startswith(_INDEXES, len(instance)):
         return True  # The folder of the indexes only gains keys.
     if is_counter(key):
         # A counter never goes back, or it would give out the same keys again.
-        return row is None or not is_ahead(row[0], value_of(record))
+        return row is None or not is_ahead(row[0], value_of(stored))
     if key in keys.leases.of_key:
         return row is None  # A key with a lease is replaced, but never deleted.
-    return row == (value_of(record), deadline_of(record))
+    return row == (value_of(stored), deadline_of(stored))
 
 
 def _write(keys: Keyspace, changes: dict[bytes, _Row | None]) -> None:
@@ -300,7 +301,7 @@ def _write(keys: Keyspace, changes: dict[bytes, _Row | None]) -> None:
     if rows:
         deadlines = [deadline for _, deadline in rows.values()]
         # Without `deadlines`, `put_all` is quicker, but would leave each key its present deadline.
-        has_deadlines = any(deadlines) or any(map(deadline_of, keys.records.get_all([*rows])))
+        has_deadlines = any(deadlines) or any(map(deadline_of, keys.stored_values.get_all([*rows])))
         values = [value for value, _ in rows.values()]
         keys.put_all([revision] * len(rows), [*rows], values, deadlines if has_deadlines else ())
     keys.remove_all(revision, [key for key, row in changes.items() if row is None])
@@ -314,7 +315,7 @@ def _wake_listeners(keys: Keyspace, key: bytes) -> None:
 
     Listeners watch only a topic's messages, and those that the restore has undone may have expired long ago.
     """
-    if keys.records.get(key) is None:
+    if keys.stored_values.get(key) is None:
         keys.put(keys.revision + 1, key, b"")
         keys.remove(keys.revision + 1, key)
 
@@ -323,7 +324,7 @@ def _add_items(keys: Keyspace, instance: bytes, part: InstancePart) -> None:
     """Write a part's delayed items. Those that are due, and all claimed items, go to their queues at once."""
     for name, value, deadline in part.rows:
         key = instance + name
-        if not is_waiting_item(key) or keys.records.get(key):
+        if not is_waiting_item(key) or keys.stored_values.get(key):
             continue
         is_due = is_claim(key) or 0 < deadline <= keys.wall_ms
         keys.put(keys.revision + 1, key, value, deadline=0 if is_due else deadline)

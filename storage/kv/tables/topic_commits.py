@@ -10,7 +10,7 @@ from storage.kv.messages.commit_protocol import ROWS_WRITTEN_MAX, TopicCommit
 from storage.kv.messages.keys import key_bytes
 from storage.kv.messages.topic_keys import id_after, last_id_in, last_id_key, message_key
 from storage.kv.state.keyspace import Keyspace
-from storage.kv.state.records import value_of
+from storage.kv.state.stored_values import value_of
 
 
 def with_messages_as_rows(keys: Keyspace, commit: TopicCommit) -> TopicCommit:
@@ -20,8 +20,8 @@ def with_messages_as_rows(keys: Keyspace, commit: TopicCommit) -> TopicCommit:
     # id are already too many rows, so the store will refuse the result.
     for topic, keep_ms, value in commit.messages[:ROWS_WRITTEN_MAX]:
         if not (previous := last_ids.get(topic)):
-            record = keys.record(key_bytes(last_id_key(topic)))
-            previous = last_id_in(record and value_of(record))
+            stored = keys.stored(key_bytes(last_id_key(topic)))
+            previous = last_id_in(stored and value_of(stored))
         key = message_key(topic, previous, commit.stamp)
         writes[key], expiries[key] = value, keep_ms
         last_ids[topic] = id_after(previous, commit.stamp)

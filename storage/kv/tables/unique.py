@@ -88,15 +88,17 @@ def why_duplicate(
 
 def _enforced(keys: Keyspace, indexes: Collection[TableIndex]) -> list[TableIndex]:
     """Those of the indexes that are ready, and flagged as unique."""
-    records = keys.records
+    stored_values = keys.stored_values
     return [
-        index for index in indexes if index.next_row is None and records.get(index.key + RAW_UNIQUE_FLAG) is not None
+        index
+        for index in indexes
+        if index.next_row is None and stored_values.get(index.key + RAW_UNIQUE_FLAG) is not None
     ]
 
 
 def _is_paused(keys: Keyspace, key: bytes) -> bool:
     """Whether a restore has suspended uniqueness in this key's instance (rule 5)."""
-    return keys.level >= UNIQUE_RULES_LEVEL and keys.record(instance_of(key) + RAW_UNIQUE_PAUSE) is not None
+    return keys.level >= UNIQUE_RULES_LEVEL and keys.stored(instance_of(key) + RAW_UNIQUE_PAUSE) is not None
 
 
 def _row_has_entry(keys: Keyspace, index: TableIndex, entry: str, key: bytes) -> bool:
@@ -167,7 +169,7 @@ class DuplicateSearch:
         while room > 0 and unsearched:
             key, start = unsearched.popitem()
             index = keys.indexes.get(key)
-            if index is None or index.next_row is not None or keys.record(key + RAW_UNIQUE_FLAG) is None:
+            if index is None or index.next_row is not None or keys.stored(key + RAW_UNIQUE_FLAG) is None:
                 self.found.pop(key, None)  # The index was dropped, is not ready, or is not unique.
                 room -= 1
             else:

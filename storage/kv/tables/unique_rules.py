@@ -33,7 +33,7 @@ from storage.kv.messages.layout import RAW_RULES, RAW_UNIQUE_FLAG, RAW_UNIQUE_PA
 from storage.kv.messages.protocol import KEY_BYTES_MAX, Compare, Put, Txn
 from storage.kv.state.indexes import AT_ONCE_ROWS, INDEXES_MAX, Rules, definition_at
 from storage.kv.state.keyspace import Keyspace
-from storage.kv.state.records import revision_of
+from storage.kv.state.stored_values import revision_of
 from storage.levels import UNIQUE_RULES_LEVEL
 
 _ROOT: Final = ROOT.encode()
@@ -53,14 +53,14 @@ def _find_rules(keys: Keyspace) -> Rules:
     """Search the store for rules. The search leaps from one class to the next, so that pages with rows stay packed."""
     rules: Rules = {}
     start, end = prefix_span(_ROOT)
-    while first := next(keys.records.pairs(start, end), None):
+    while first := next(keys.stored_values.pairs(start, end), None):
         name, slash, _ = first[0].removeprefix(_ROOT).partition(b"/")
         # A key directly under the root belongs to no class, so go on at the very next key.
         if not slash:
             start = first[0] + b"\0"
             continue
         folder = _ROOT + name + slash + RAW_RULES
-        for key, _ in keys.records.pairs(*prefix_span(folder)):
+        for key, _ in keys.stored_values.pairs(*prefix_span(folder)):
             table, *rest = key.removeprefix(folder).split(b"/")
             if name and table and len(rest) == 1:
                 rules.setdefault((name, table), []).append(key)
@@ -97,7 +97,7 @@ def follow_rules(keys: Keyspace, rules: Rules, written: list[bytes]) -> None:
             lacking = _lacking(keys, table, rule)
             # Whether the definition is missing, and not only the flag.
             is_undefined = any(not key.endswith(RAW_UNIQUE_FLAG) for key in lacking)
-            if is_undefined and keys.records.count(*prefix_span(table)) > AT_ONCE_ROWS:
+            if is_undefined and keys.stored_values.count(*prefix_span(table)) > AT_ONCE_ROWS:
                 # The index would need a build, which is left to the leader.
                 keys.indexes.are_rules_spread = False
                 followed.discard(table)
@@ -118,14 +118,14 @@ def _lacking(keys: Keyspace, table: bytes, rule: bytes) -> dict[bytes, bytes]:
     key = instance + rule.split(b"/", 3)[3]
     flag, indexes = key + RAW_UNIQUE_FLAG, keys.indexes.of_table.get(table, ())
     has_index = key in keys.indexes
-    if has_index and keys.records.get(flag) is not None:
+    if has_index and keys.stored_values.get(flag) is not None:
         return {}
-    definition = definition_at(key, keys.records.get(rule))
+    definition = definition_at(key, keys.stored_values.get(rule))
     has_room = (has_index or len(indexes) < INDEXES_MAX) and len(flag) <= KEY_BYTES_MAX
-    if definition is None or not has_room or keys.records.get(instance + RAW_UNIQUE_PAUSE) is not None:
+    if definition is None or not has_room or keys.stored_values.get(instance + RAW_UNIQUE_PAUSE) is not None:
         return {}
     writes = {key: definition.value, flag: b""}
-    return {name: value for name, value in writes.items() if keys.records.get(name) is None}
+    return {name: value for name, value in writes.items() if keys.stored_values.get(name) is None}
 
 
 def spreading_step(keys: Keyspace, start: bytes, most: int) -> tuple[list[Txn], bytes | None]:
@@ -139,7 +139,7 @@ def spreading_step(keys: Keyspace, start: bytes, most: int) -> tuple[list[Txn], 
     for name in sorted({name for name, _ in rules}, key=lambda name: name + b"/"):
         first, end = prefix_span(_ROOT + name + b"/")
         start = max(start, first)
-        while start < end and (found := next(keys.records.pairs(start, end), None)):
+        while start < end and (found := next(keys.stored_values.pairs(start, end), None)):
             if most == 0:
                 return commands, start
             most -= 1
@@ -159,13 +159,13 @@ def _commands(keys: Keyspace, table: bytes, rules: list[bytes]) -> Iterable[Txn]
     """
     start, end = prefix_span(table)
     is_being_deleted = any(sweep.start < end and start < sweep.end for sweep in keys.sweeps)
-    if is_being_deleted or next(keys.records.pairs(start, end), None) is None:
+    if is_being_deleted or next(keys.stored_values.pairs(start, end), None) is None:
         return
     for rule in rules:
         if lacking := _lacking(keys, table, rule):
             # A key that does not exist has the revision 0.
             unchanged = [
-                Compare(key_text(rule), "revision", "==", revision_of(keys.record(rule))),
+                Compare(key_text(rule), "revision", "==", revision_of(keys.stored(rule))),
                 Compare(key_text(instance_of(table) + RAW_UNIQUE_PAUSE), "revision", "==", 0),
             ]
             yield Txn(unchanged, [Put(key_text(key), value) for key, value in lacking.items()], [])

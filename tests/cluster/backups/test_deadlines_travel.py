@@ -13,7 +13,7 @@ from storage.kv.messages.claim_protocol import Claim
 from storage.kv.messages.commit_protocol import TimedCommit
 from storage.kv.messages.etcd_protocol import DeadlinesRequest
 from storage.kv.messages.protocol import encode, etcd_result
-from storage.kv.state.records import first_head, with_deadline
+from storage.kv.state.stored_values import first_head, with_deadline
 from tests.etcd.servers import endpoint, form
 from tests.support.command import PROGRAM, environment, run
 from tests.support.waiting import DEADLINE_S, wait_until

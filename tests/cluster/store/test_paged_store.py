@@ -58,7 +58,7 @@ async def test_a_server_heals_a_page_that_was_damaged_in_memory(tmp_path, monkey
             await client.kv.put(f"key/{number:02}", b"good")
             if number == 30:
                 await client.call("raft.snapshot")
-        damage(stores[-1].keyspace.records)
+        damage(stores[-1].keyspace.stored_values)
 
         if met_by == "get":
             assert await client.kv.get("key/03") == Found("key/03", b"good", 4)

@@ -54,7 +54,7 @@ def etcd_watch(server, wire):
 def shipped(server, target):
     wait_until("all is shipped", lambda: (saved := server.ask("backup.ship")) and not saved["why_not"])
     last = max((target / FOLDER).glob("[0-9]*"))
-    return [*segments_in(last.name, last.read_bytes())][-1].frames[-1].revision
+    return [*segments_in(last.name, last.read_bytes())][-1].change_sets[-1].revision
 
 
 def test_every_port_and_the_shipped_tail_have_what_a_follower_has_committed(cluster, tmp_path):

@@ -82,7 +82,7 @@ def test_the_target_of_an_automatic_recovery_has_the_survivors_last_write(left, 
     label = ownership.uncommitted[old["cluster_id"]]
     assert (label.after, label.revision) == (old["revision"], old["revision"] + 1)
     segments = [one for file in target.glob("log/[0-9]*") for one in segments_in(file.name, file.read_bytes())]
-    assert label in [frame.uncommitted for segment in segments for frame in segment.frames]
+    assert label in [frame.uncommitted for segment in segments for frame in segment.change_sets]
 
     server = cluster.form(1).leader()
     done = typed("restore", str(target), "--address", server.address)

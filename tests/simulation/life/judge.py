@@ -212,12 +212,12 @@ class Judge:
                 self._ended = self.latest  # it cannot know whether this successor gets to take a write
         if name.startswith("log/"):
             for segment in segments_in(name.removeprefix("log/"), self._decrypted(name, data)):
-                keys = {key.decode() for frame in segment.frames for key in frame.changes}
+                keys = {key.decode() for frame in segment.change_sets for key in frame.changes}
                 if keys - self.at_target and not any(map(_term_led, self._of(segment.cluster_id))):
                     self._world.count("writes are shipped without a leader")
                 self.at_target |= keys
                 self._last_segment = max(self._last_segment, (segment.number, segment.cluster_id))
-                if any(frame.uncommitted for frame in segment.frames):
+                if any(frame.uncommitted for frame in segment.change_sets):
                     # If the old majority returns in time, it may overrule the writes that nobody has acknowledged.
                     keys &= self.writes.keys()
                 if not segment.awaits_base:

@@ -12,7 +12,7 @@ from actors.edge.backups.ownership import Ownership
 from actors.edge.backups.unshipped import UnshippedWrites
 from actors.raft.core.journal import Journal
 from actors.server.survivor import Survivor
-from storage.backup.segments import Frame
+from storage.backup.segments import ChangeSet
 from storage.disk.recovery import Stopped
 from tests.simulation.mutations.table import Patch, Table
 
@@ -150,7 +150,7 @@ def only_applied_writes_are_kept() -> Patch:
 @_fails("a_returning_majority_keeps_another_write_with_the_same_revision", LOGS)
 def uncommitted_revisions_count_as_committed() -> Patch:
     """founders do not record which of the restored revisions were uncommitted"""
-    return patch.object(Frame, "uncommitted", None)
+    return patch.object(ChangeSet, "uncommitted", None)
 
 
 @_fails("a_whole_cluster_rejoins_although_its_leases_expire_meanwhile", LOGS)

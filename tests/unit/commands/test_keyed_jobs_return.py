@@ -31,7 +31,7 @@ def client():
 def rows_of(client):
     keys = memory_of(client).store.keyspace
     return [
-        ExportRow(key, client.kv.get(key).value, keys.wall_deadline(keys.record(key.encode())))
+        ExportRow(key, client.kv.get(key).value, keys.wall_deadline(keys.stored(key.encode())))
         for key in job_keys(client)
     ]
 

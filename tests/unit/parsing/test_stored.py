@@ -19,12 +19,12 @@ from commands.local_cluster import LocalCluster, LocalClusterError, LocalServer,
 from storage.backup.file_format import BackupError, BackupReader, BackupWriter, Head, Pairs, Trailer
 from storage.disk import data_dir as dir_lock
 from storage.disk.serf_db import KnownMember, SerfDb, SerfWrite
-from storage.disk.sqlite_file import record_checksum
+from storage.disk.sqlite_file import row_checksum
 from storage.disk.wal import check_wal, generation_of
 from storage.errors import BadSnapshotError, CorruptFile, DataDirError
 from storage.kv.messages.protocol import delete, encode, grant, put
 from storage.kv.store import KeyValueStore
-from storage.sessions import Record, read_sessions, write_sessions
+from storage.sessions import SavedSession, read_sessions, write_sessions
 from tests.unit.parsing.anything import damaged, value_of
 from transport.protocol import SESSION_ID_BYTES
 
@@ -59,9 +59,9 @@ def test_a_store_is_what_its_snapshot_says(seed: int) -> None:
         assert restored(in_pieces(snapshot, rng)) == snapshot
 
 
-def sessions_of(rng: Random) -> list[Record]:
+def sessions_of(rng: Random) -> list[SavedSession]:
     """Some sessions with their outcomes."""
-    made = value_of(list[Record], rng)
+    made = value_of(list[SavedSession], rng)
     return [(rng.randbytes(SESSION_ID_BYTES), first, outcomes) for _, first, outcomes in made]
 
 
@@ -216,7 +216,7 @@ def test_any_tags_in_serf_db(tmp_path: Path, seed: int) -> None:
         member = ("m", "name", "127.0.0.1:1", "alive", 1, tags)
         with closing(SerfDb(path)) as db:
             execute = db._file.connection.execute
-            execute("INSERT OR REPLACE INTO members VALUES (?, ?, ?, ?, ?, ?, ?)", (*member, record_checksum(*member)))
+            execute("INSERT OR REPLACE INTO members VALUES (?, ?, ?, ?, ?, ?, ?)", (*member, row_checksum(*member)))
             with suppress(CorruptFile):
                 db.load()
 

@@ -16,7 +16,7 @@ from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages.keys import ALL_KEYS, Span, is_one_key, shared_prefix
 from storage.kv.messages.protocol import Changes, Failed, encode
 from storage.kv.state.history import KeyChange, KeyChanges
-from storage.kv.state.records import key_value
+from storage.kv.state.stored_values import key_value
 from storage.kv.store import change_of
 from transport.protocol import Code, Response, encode_payload
 

@@ -47,7 +47,7 @@ async def test_no_part_of_the_actor_keeps_the_store_that_a_leaders_snapshot_repl
     async with house(tmp_path, has_sessions=True) as built:
         store = built.forget_machines()
         store.apply(put("key", b"value"))
-        parts = [weakref.ref(getattr(store.keyspace, name)) for name in ("records", "history", "indexes")]
+        parts = [weakref.ref(getattr(store.keyspace, name)) for name in ("stored_values", "history", "indexes")]
         del store
         await built.pass_time(5)
         monkeypatch.setattr(KeyValueStore, "restore", look_and_restore)

@@ -14,7 +14,7 @@ from actors.raft.snapshot_tasks import DAY_S, LOOK_PERIOD_S, PAUSE_AFTER_FAILURE
 from actors.runtime.actor import Context
 from storage.backup.restorable_store import LARGE_BYTES, RestorableStore
 from storage.backup.staging import BeginUpload, CommitUpload, StorePlan, UploadPart
-from storage.backup.store_draft import Records
+from storage.backup.store_draft import PartContent
 from storage.disk.raft_messages import SnapshotSave
 from storage.envelope import RESTORE
 from storage.kv.store import KeyValueStore
@@ -80,7 +80,7 @@ def keys_of(size: int):
 def upload(applier: Applier, size: int) -> RestorableStore:
     """A store that has all of a restore but its commit."""
     applier.replace(machine := RestorableStore(KeyValueStore()), 2, 6)
-    part = encode_payload(Records([b"a"], [bytes(size)]))
+    part = encode_payload(PartContent([b"a"], [bytes(size)]))
     for step in BeginUpload(1, "KeyValueStore", 1, 0, StorePlan("replace", 0, 1, 1)), UploadPart(1, 0, part):
         machine.apply(RESTORE + encode_payload(step))
     applier.bytes_since_snapshot = size

@@ -136,8 +136,8 @@ async def test_the_old_store_is_freed_in_steps_before_the_new_one_is_read(monkey
     ChangeCapture(float, list).cut(
         applier.store.keyspace, ChangeBatchRequest(None, frame_bytes=1 << 20, bytes_max=1 << 20)
     )
-    view = applier.store.keyspace.records.freeze()
-    parts = weakref.ref(applier.store.keyspace.records), weakref.ref(applier.store.keyspace.history)
+    view = applier.store.keyspace.stored_values.freeze()
+    parts = weakref.ref(applier.store.keyspace.stored_values), weakref.ref(applier.store.keyspace.history)
 
     house.restoring.drop_store(applier)
     applier.read_now((1, b"query"))

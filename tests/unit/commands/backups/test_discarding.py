@@ -19,7 +19,7 @@ from storage.backup.chain import moment_text
 from storage.backup.file_format import BackupError
 from storage.backup.folder_target import FolderTarget
 from storage.backup.replay import BrokenLogError
-from storage.backup.segments import Frame, Segment
+from storage.backup.segments import ChangeSet, Segment
 from tests.support.shipped import START, Shipped
 
 
@@ -108,7 +108,7 @@ def test_a_time_after_the_servers_fell_silent_draws_a_warning(log, capsys, secon
 )
 def test_a_survivors_log_is_compared_with_what_the_target_can_restore(log, last_entry, later, is_beyond):
     for number, fields in (7, {"index": 40}), (8, later):
-        frames = [Frame(START + number, number, number + 1)]
+        frames = [ChangeSet(START + number, number, number + 1)]
         log.path(number).write_bytes(Segment(number, log.cluster, 2, frames, **fields).encode())
     reach = asyncio.run(recovery_point_of(FolderTarget(log.folder), log.cluster, lambda: nullcontext(io.BytesIO()), 60))
     assert reach.is_beyond(*last_entry) is is_beyond

@@ -7,7 +7,7 @@ import pytest
 
 from storage.backup.chain import moment_text
 from storage.kv.state.keyspace import PendingDelete
-from storage.kv.state.records import first_head, next_record, with_deadline
+from storage.kv.state.stored_values import first_head, next_stored, with_deadline
 from tests.support.command import typed
 from tests.support.shipped import START, Shipped
 
@@ -24,7 +24,7 @@ def log(tmp_path):
 def write(log, **values):
     """Unlike `log.write`, it keeps the revision at which a key was created."""
     before = dict.fromkeys(log.rows, first_head(1))
-    records = {key: one and next_record(before.get(key), log.revision + 1, one.encode()) for key, one in values.items()}
+    records = {key: one and next_stored(before.get(key), log.revision + 1, one.encode()) for key, one in values.items()}
     log.frame({key.encode(): record for key, record in records.items()})
     log.rows = {key: value for key, value in (log.rows | values).items() if value}
 
@@ -67,7 +67,7 @@ def test_each_span_of_a_log_with_restores_and_successors_has_its_deleted_rows(tm
 def test_expired_rows_locks_jobs_and_dropped_indexes_stay_out(log):
     record, job = first_head(2) + b"1", "0" * 24
     others = [f"mail/{job}", f"~queue/mail/claimed/t/{job}", "~turns", "~index/users/team"]
-    changes = {(SHOP + key).encode(): record for key in others} | {b"lock": next_record(None, 2, b"1", 7)}
+    changes = {(SHOP + key).encode(): record for key in others} | {b"lock": next_stored(None, 2, b"1", 7)}
     changes |= {key: with_deadline(record, int(START + s) * 1000) for key, s in [(b"over", 2), (b"early", 99)]}
     log.frame(changes)
     log.frame(dict.fromkeys(changes))

@@ -13,7 +13,7 @@ from typing import TypeAlias
 import pytest
 
 from quorate import Client, Counter, Queue, Replicated, Table, command
-from storage.kv.state.records import value_of
+from storage.kv.state.stored_values import value_of
 from storage.kv.store import KeyValueStore
 from storage.levels import LEVEL
 from tests.support.fake_clients import pretend_open
@@ -181,7 +181,7 @@ def bump(names: str, work_s: float = 0) -> Method:
 
 def value_of_a(world: World) -> int:
     """What the store has in the row a."""
-    return int(value_of(world.store.keyspace.record(ROW_A.encode()) or b""))
+    return int(value_of(world.store.keyspace.stored(ROW_A.encode()) or b""))
 
 
 async def pause_in_reservation(world: World, slow: Method, quick: Method) -> None:

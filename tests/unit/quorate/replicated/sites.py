@@ -100,7 +100,7 @@ class Local(Client):
         self.store = KeyValueStore() if store is None else store
         self.store.at_cluster_level(LEVEL)
         keys = self.store.keyspace
-        keys.indexes = keys.indexes.at_level(keys.records, level)
+        keys.indexes = keys.indexes.at_level(keys.stored_values, level)
         self.requests = self.commits = 0
         self.ms_per_request = 10
         self.may_write = True

@@ -30,7 +30,7 @@ from quorate.testing import MemoryClient, Servers, check_shape
 from storage.kv.messages.etcd_protocol import DeadlinesRequest
 from storage.kv.messages.protocol import encode, etcd_result
 from storage.kv.state.history import LEFT_OUT, KeyChange
-from storage.kv.state.records import first_head, with_deadline
+from storage.kv.state.stored_values import first_head, with_deadline
 from tests.support.pages import blocks
 
 Step = tuple[str, str, float | None]

@@ -158,7 +158,7 @@ def test_a_command_drops_only_an_unreadable_item() -> None:
     jobs.drop_unreadable()
     jobs.drop_unreadable()
 
-    assert (len(store), bool(store.keyspace.record(f"{prefix}b".encode()))) == (1, True)
+    assert (len(store), bool(store.keyspace.stored(f"{prefix}b".encode()))) == (1, True)
 
 
 def test_del_takes_an_index_as_a_list_does(shop: Shop) -> None:

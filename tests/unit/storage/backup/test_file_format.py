@@ -14,7 +14,7 @@ from zstandard import ZstdCompressor
 
 from actors.raft.apply import backups
 from actors.raft.apply.backups import UNREAD_S, VIEWS_MAX, Views
-from storage.backup.file_format import BLOCK_BYTES_MAX, BackupError, BackupReader, BackupWriter, Head, Pair
+from storage.backup.file_format import SECTION_BYTES_MAX, BackupError, BackupReader, BackupWriter, Head, Pair
 from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages.protocol import encode, put, put_many
 from storage.kv.state.keyspace import Keyspace
@@ -67,7 +67,7 @@ def test_a_backup_is_compressed_unless_it_is_for_etcds_clients():
 
 @pytest.mark.parametrize("states_size", [True, False])
 def test_a_block_is_not_unpacked_unless_it_is_known_to_be_small(states_size):
-    frame = ZstdCompressor(write_content_size=states_size).compress(bytes(BLOCK_BYTES_MAX + 1))
+    frame = ZstdCompressor(write_content_size=states_size).compress(bytes(SECTION_BYTES_MAX + 1))
     with pytest.raises(BackupError, match="a block that unpacks to"):
         read(b"QUORATE BACKUP 4\n" + struct.pack(">II", len(frame), crc32(frame)) + frame)
 

@@ -16,7 +16,7 @@ from storage.backup.segments import LogError, Segment, merge, part_name, segment
 from storage.backup.target import Target, TargetError
 from storage.kv.state.deadlines import LOG_TIME_BASE
 from storage.kv.state.keyspace import PendingDelete
-from storage.kv.state.records import next_record, with_deadline
+from storage.kv.state.stored_values import next_stored, with_deadline
 from tests.support.shipped import START, Shipped
 
 
@@ -98,7 +98,7 @@ def test_a_clock_in_the_future_hides_no_moment_after_the_next_base(log):
 def test_a_large_delete_is_whole_also_for_a_successor(log):
     log.write(b1="x", b2="x", b3="x")
     log.frame({b"b1": None}, sweeps=[sweep := PendingDelete(b"b2", b"c", log.revision)])
-    log.frame({b"b3": next_record(None, log.revision + 1, b"new")}, sweeps=[sweep])
+    log.frame({b"b3": next_stored(None, log.revision + 1, b"new")}, sweeps=[sweep])
     assert log.restored() == {"a": "5", "b3": "new"}
     log.take_over("heir")
     log.write(a="6")
@@ -106,7 +106,7 @@ def test_a_large_delete_is_whole_also_for_a_successor(log):
 
 
 def test_leases_keep_their_ttl_and_claims_the_time_that_they_had_left(log):
-    plain, leased = (next_record(None, log.revision + 1, b"", lease) for lease in (0, 7))
+    plain, leased = (next_stored(None, log.revision + 1, b"", lease) for lease in (0, 7))
     changes = {
         b"claim": with_deadline(plain, LOG_TIME_BASE + 9000),
         b"lock": leased,

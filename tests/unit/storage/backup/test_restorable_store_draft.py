@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from storage.backup import restorable_store
 from storage.backup.restorable_store import RestorableStore
 from storage.backup.staging import IDLE_MS, BeginUpload, BuildUpload, CommitUpload, StorePlan, UploadPart
-from storage.backup.store_draft import Records, encode_part
+from storage.backup.store_draft import PartContent, encode_part
 from storage.envelope import MALFORMED, RAW, RESTORE
 from storage.kv.messages.commit_protocol import TimedCommit
 from storage.kv.messages.index_entries import IndexDefinition
@@ -18,7 +18,7 @@ from storage.kv.messages.keys import ALL_KEYS, prefix_span
 from storage.kv.messages.protocol import Delete, Grant, Put, Revoke, decode_result, encode
 from storage.kv.state import index_maps, indexes, keyspace, overdue, sorter
 from storage.kv.state.keyspace import PLAUSIBLE_US
-from storage.kv.state.records import first_head, next_record, value_of
+from storage.kv.state.stored_values import first_head, next_stored, value_of
 from storage.kv.store import KeyValueStore
 from tests.support.tiny_pages import use_tiny_pages
 from transport.protocol import encode_payload
@@ -26,7 +26,7 @@ from transport.protocol import encode_payload
 NOW = PLAUSIBLE_US.start
 PLAN = StorePlan("overwrite", NOW, NOW, NOW)
 RECORD = first_head(1) + b"saved"
-LEASED = next_record(None, 1, b"saved", 77)
+LEASED = next_stored(None, 1, b"saved", 77)
 TABLE = "replicated/shop/main/orders/"
 SAVED, LIVE, LATE = (IndexDefinition([Attribute(name)]) for name in "abc")
 
@@ -62,7 +62,7 @@ def content(machine):
     """Each key's record and lease."""
     keys = machine.inner.keyspace
     leases = {key: lease.id for lease in keys.leases for key in lease.keys}
-    return {key: (record, leases.get(key, 0)) for key, record in keys.records.freeze()}
+    return {key: (record, leases.get(key, 0)) for key, record in keys.stored_values.freeze()}
 
 
 @pytest.mark.slow_after(2)
@@ -75,7 +75,7 @@ def test_the_result_follows_from_the_backup_and_the_store_at_the_commit(mode, se
     names = [b"%04d" % number for number in range(1_500)]
     saved = {key: rng.choice([(RECORD, 0), (LEASED, 77)]) for key in sorted(rng.sample(names, 900))}
     thirds = ([*saved][at : at + 300] for at in (0, 300, 600))
-    parts = [Records(keys, [saved[key][0] for key in keys], {77: 5_000}) for keys in thirds]
+    parts = [PartContent(keys, [saved[key][0] for key in keys], {77: 5_000}) for keys in thirds]
     for number, step in enumerate(steps(*parts, mode=mode)):
         for key in map(bytes.decode, rng.sample(names, 400)):
             run(machine, Delete(key) if rng.random() < 0.3 else Put(key, b"live", rng.choice([0, 0, *leases])))
@@ -94,7 +94,7 @@ def test_the_result_follows_from_the_backup_and_the_store_at_the_commit(mode, se
     keys = machine.inner.keyspace
     assert content(machine) == expected
     assert int(answer) == len(before.keys() - expected.keys())
-    assert keys.size == keys.records.size()
+    assert keys.size == keys.stored_values.size()
     assert keys.revision == keys.compacted > NOW
     machine.advance(machine.time_ms + 5_000)
     assert content(machine) == {key: one for key, one in expected.items() if one[1] != 77}
@@ -103,18 +103,18 @@ def test_the_result_follows_from_the_backup_and_the_store_at_the_commit(mode, se
 @pytest.mark.parametrize(
     ("some", "words"),
     [
-        (steps(Records([b"b", b"a"], [RECORD] * 2)), b"impossible"),
-        (steps(Records([b"a"], [RECORD]), Records([b"a"], [RECORD])), b"impossible"),
-        (steps(Records([b""], [RECORD])), b"impossible"),
-        (steps(Records([b"a"], [])), b"impossible"),
-        (steps(Records([b"a"], [b"\x81"])), b"impossible"),
-        (steps(Records([b"a"], [LEASED])), b"impossible"),
-        (steps(Records([b"a"], [first_head(NOW + 1)])), b"impossible"),
+        (steps(PartContent([b"b", b"a"], [RECORD] * 2)), b"impossible"),
+        (steps(PartContent([b"a"], [RECORD]), PartContent([b"a"], [RECORD])), b"impossible"),
+        (steps(PartContent([b""], [RECORD])), b"impossible"),
+        (steps(PartContent([b"a"], [])), b"impossible"),
+        (steps(PartContent([b"a"], [b"\x81"])), b"impossible"),
+        (steps(PartContent([b"a"], [LEASED])), b"impossible"),
+        (steps(PartContent([b"a"], [first_head(NOW + 1)])), b"impossible"),
         (steps("nonsense"), b"impossible"),
-        (steps(Records([b"a"], [next_record(None, 1, b"", 1)], {1: 5_000})), b"lease id"),
+        (steps(PartContent([b"a"], [next_stored(None, 1, b"", 1)], {1: 5_000})), b"lease id"),
         (steps(first_revision=1), b"used a revision"),
-        (steps(Records([b"a"], [RECORD]), quota=20), b"is full"),
-        (steps(Records([b"old"], [RECORD]), mode="add"), b"exists already"),
+        (steps(PartContent([b"a"], [RECORD]), quota=20), b"is full"),
+        (steps(PartContent([b"old"], [RECORD]), mode="add"), b"exists already"),
         ([BeginUpload(1, "Guests", 0, 0)], b"another app"),
     ],
 )
@@ -132,8 +132,8 @@ def test_keys_without_revisions_are_written_as_by_a_put():
     machine = made()
     run(machine, Put("equal", b"saved"))
     run(machine, Put("other", b""))
-    send(machine, *steps(Records([b"equal", b"other"], [first_head(NOW) + b"saved"] * 2), mode="replace"))
-    put = next_record(first_head(2), NOW, b"saved", wide=True)
+    send(machine, *steps(PartContent([b"equal", b"other"], [first_head(NOW) + b"saved"] * 2), mode="replace"))
+    put = next_stored(first_head(2), NOW, b"saved", wide=True)
     assert content(machine) == {b"equal": (RECORD, 0), b"other": (put, 0)}
 
 
@@ -151,8 +151,10 @@ def test_no_counter_of_new_keys_goes_back_from_level_7_on(mode, level_7_from, mo
     machine, level = made(6), 6
     for table, value in live.items():
         run(machine, Put(counter(table), value))
-    part = Records([counter(table).encode() for table in saved], [first_head(1) + value for value in saved.values()])
-    *upload, _ = steps(part, Records(), Records(), Records(), mode=mode)
+    part = PartContent(
+        [counter(table).encode() for table in saved], [first_head(1) + value for value in saved.values()]
+    )
+    *upload, _ = steps(part, PartContent(), PartContent(), PartContent(), mode=mode)
     for number, step in enumerate([*upload, CommitUpload(1, True)]):
         if number == level_7_from:
             machine.at_cluster_level(level := 7)
@@ -172,7 +174,7 @@ def test_no_counter_of_new_keys_goes_back_from_level_7_on(mode, level_7_from, mo
 
 def test_an_abandoned_restore_is_dropped_and_level_2_knows_none():
     """The leader learns when to append the entry that drops it."""
-    machine, (*upload, commit) = made(), steps(Records([b"a"], [RECORD]))
+    machine, (*upload, commit) = made(), steps(PartContent([b"a"], [RECORD]))
     send(machine, *upload)
     assert machine.next_end_ms == IDLE_MS
     machine.advance(IDLE_MS)
@@ -188,7 +190,7 @@ def order(rng):
 def orders(rng):
     """A part with a table and the definition of its index."""
     rows = {f"{TABLE}{number:03}": order(rng) for number in range(400)} | {SAVED.key(TABLE): SAVED.value}
-    return Records([key.encode() for key in rows], [first_head(1) + value for value in rows.values()])
+    return PartContent([key.encode() for key in rows], [first_head(1) + value for value in rows.values()])
 
 
 @pytest.mark.slow_after(1)
@@ -280,7 +282,7 @@ def test_the_announced_steps_leave_the_commit_nothing_to_build_and_no_part_is_ke
 def test_compressed_parts_and_builds_wait_for_level_6():
     part = orders(Random(1))
     (begin, plain, commit), packed = steps(part), encode_part(part, 6)
-    huge = encode_part(Records([b"a"], [RECORD + bytes(5 << 20)]), 6)
+    huge = encode_part(PartContent([b"a"], [RECORD + bytes(5 << 20)]), 6)
     assert send(made(6), begin, UploadPart(1, 0, packed), commit) == b"0"
     for level, data in (5, packed), (6, packed[:-9]), (6, packed[:4]), (6, huge):
         assert b"impossible" in send(made(level), begin, UploadPart(1, 0, data))
@@ -304,7 +306,7 @@ def instances(count, rng):
 
 
 def part_of(pairs):
-    return Records([key.encode() for key in pairs], [first_head(1) + value for value in pairs.values()])
+    return PartContent([key.encode() for key in pairs], [first_head(1) + value for value in pairs.values()])
 
 
 def test_no_step_of_a_restore_looks_at_all_indexes(monkeypatch):
@@ -365,7 +367,7 @@ def test_servers_agree_on_the_indexes_however_definitions_change_amid_a_restore(
     keys = servers[0].inner.keyspace
     ready = {key for key, next_row in keys.indexes.rows() if next_row is None}
     assert ready
-    assert {*dict(keys.indexes.rows())} == {*dict(indexes.Indexes.found_in(keys.records, 7).rows())}
+    assert {*dict(keys.indexes.rows())} == {*dict(indexes.Indexes.found_in(keys.stored_values, 7).rows())}
     for index in map(keys.indexes.get, ready):
         assert [*dict(index.entries.freeze())] == sorted(dict(index.sort_keys(keys.pairs(prefix_span(index.table)))))
 
@@ -378,7 +380,7 @@ def test_a_restore_builds_the_indexes_of_the_level_at_its_first_build(first_leve
 
     def begun(definition):
         pairs = {f"{TABLE}{number}": b'{"a":"x"}' for number in range(100, 400)} | {caseless.key(TABLE): definition}
-        part = Records([key.encode() for key in pairs], [first_head(1) + value for value in pairs.values()])
+        part = PartContent([key.encode() for key in pairs], [first_head(1) + value for value in pairs.values()])
         machine, (*upload, commit) = made(first_level), steps(part)
         return machine, int(send(machine, *upload, BuildUpload(1))), commit
 

@@ -70,7 +70,7 @@ class Log:
         self.apply()
 
     def stored(self, prefix):
-        return self.store.keyspace.records.count(*prefix_span(prefix.encode()))
+        return self.store.keyspace.stored_values.count(*prefix_span(prefix.encode()))
 
     def lease(self, count, ttl_ms=1_000):
         lease = kv.decode_result(self.run(kv.Grant(ttl_ms))).lease

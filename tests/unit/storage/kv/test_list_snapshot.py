@@ -119,7 +119,7 @@ def test_a_backup_of_a_subclass_stays_readable_for_earlier_releases():
 def test_no_chunk_has_to_visit_all_indexes(level, method, monkeypatch):
     """A server makes each chunk in one turn, so a list that takes one byte for each index would stall it."""
     monkeypatch.setattr("storage.chunk_stream.SNAPSHOT_CHUNK_BYTES_MAX", 1_024)
-    monkeypatch.setattr("storage.kv.snapshot._FRAME_BYTES", 256)
+    monkeypatch.setattr("storage.kv.snapshot._SECTION_BYTES", 256)
     store, definition = made(level).inner, IndexDefinition([IndexPart("a")])
     for number in range(1_000):
         store.apply(kv.put(definition.key(f"replicated/c/{number}/t/"), definition.value))

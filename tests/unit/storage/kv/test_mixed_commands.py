@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from storage.backup.staging import StorePlan
-from storage.backup.store_draft import Records, StoreDraft
+from storage.backup.store_draft import PartContent, StoreDraft
 from storage.kv import store as store_module
 from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages import protocol as kv
@@ -19,7 +19,7 @@ from storage.kv.messages.index_entries import IndexDefinition, IndexPart, row_ke
 from storage.kv.messages.keys import ALL_KEYS, prefix_span
 from storage.kv.state import indexes, keyspace
 from storage.kv.state.claims import state_prefix
-from storage.kv.state.records import leases_in, value_of
+from storage.kv.state.stored_values import leases_in, value_of
 from storage.kv.store import KeyValueStore
 from tests.support.tiny_pages import use_tiny_pages
 from tests.unit.storage.kv.harness import read
@@ -183,9 +183,9 @@ class Replicas:
 
     def restore(self, _instance: str) -> None:
         """Take a backup and upload it, or install the one that was uploaded."""
-        if self.upload is None and not self.keys.sweeps and len(self.keys.records):
-            keys, records = map(list, zip(*self.keys.records.pairs(*ALL_KEYS), strict=True))
-            part = kv.encode(Records(keys, records, dict.fromkeys(leases_in(keys, records).values(), 2_000)))
+        if self.upload is None and not self.keys.sweeps and len(self.keys.stored_values):
+            keys, records = map(list, zip(*self.keys.stored_values.pairs(*ALL_KEYS), strict=True))
+            part = kv.encode(PartContent(keys, records, dict.fromkeys(leases_in(keys, records).values(), 2_000)))
             first = self.keys.revision + 100_000
             plan = StorePlan(self.rng.choice(("replace", "replace", "overwrite")), 0, first, first)
             self.upload = plan, part, {instance: +items for instance, items in self.items.items()}
@@ -207,7 +207,7 @@ class Replicas:
     # --- checks -------------------------------------------------------------------------------------------------------
 
     def _stored_items(self) -> dict[str, Counter[bytes]]:
-        pairs = {instance: self.keys.records.pairs(*prefix_span(instance.encode())) for instance in INSTANCES}
+        pairs = {instance: self.keys.stored_values.pairs(*prefix_span(instance.encode())) for instance in INSTANCES}
         values = {instance: (value_of(record) for _, record in its) for instance, its in pairs.items()}
         return {instance: Counter(one for one in its if one.startswith(ITEM)) for instance, its in values.items()}
 

@@ -15,7 +15,7 @@ from msgspec import inspect
 from storage.envelope import OPEN, RAW, SESSION
 from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages.protocol import Query, commands_at, encode
-from storage.kv.state.records import REVISION_MAX
+from storage.kv.state.stored_values import REVISION_MAX
 from storage.kv.store import KeyValueStore
 from storage.levels import LEVEL
 from storage.sessions import SessionMachine

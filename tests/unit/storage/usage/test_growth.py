@@ -10,9 +10,9 @@ from storage.kv.messages import protocol as kv
 from storage.kv.messages.commit_protocol import Commit
 from storage.kv.snapshot import read_snapshot, write_snapshot
 from storage.kv.state.history import Retention
-from storage.kv.state.history_block import PackedRecords
-from storage.kv.state.records import value_of
+from storage.kv.state.history_chunk import PackedValues
 from storage.kv.state.sorted_map import HotBudget, SortedMap
+from storage.kv.state.stored_values import value_of
 from storage.kv.store import KeyValueStore
 from storage.usage.growth import growth_of, memory_of
 
@@ -117,6 +117,6 @@ def test_a_quick_delete_stays_compressed_in_the_history_until_watchers_have_read
     history = store.keyspace.history
     assert [value_of(change.before) for change in history.after(revision)] == values
     assert store.keyspace.count((b"row/", b"row0"), revision) == 1_500
-    unpacked = (block.size for block in history._blocks if not isinstance(block.before, PackedRecords))
+    unpacked = (block.size for block in history._chunks if not isinstance(block.before, PackedValues))
     assert sum(unpacked) < 4 << 20 < 10 << 20 < history.size
     assert sum(map(len, store.snapshot())) < 6 << 20

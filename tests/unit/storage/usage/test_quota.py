@@ -40,7 +40,7 @@ def test_the_size_follows_every_kind_of_change(level, monkeypatch):
         store.apply(kv.encode(rng.choice(commands)))
         if step % 300 == 0:
             store.restore([*store.snapshot()])
-        assert store.keyspace.size == store.keyspace.records.size()
+        assert store.keyspace.size == store.keyspace.stored_values.size()
 
 
 @pytest.mark.parametrize("is_refused_first", [True, False])

@@ -93,17 +93,17 @@ def test_an_estimate_is_near_what_deleting_the_table_frees(client, monkeypatch, 
         store.use_indexes()
         store.fill(seed, rows // instances)
     keys.indexes.catch_up()
-    keys.records.pack()
+    keys.stored_values.pack()
     for seed, store in enumerate(stores, 1):
         store.fill_unpacked(seed, rows // instances)
     memory, charged = memory_of(keys), keys.charged_bytes
     tables, under_quota = estimate(client), estimate(client, for_quota=True)
 
-    for key in [key.decode() for key, _ in keys.records.pairs(b"", b"\xff") if f"/{name}/".encode() in key]:
+    for key in [key.decode() for key, _ in keys.stored_values.pairs(b"", b"\xff") if f"/{name}/".encode() in key]:
         client.kv.delete(key)
     if instances > 1 and name == "noise":
         # A third of the deleted rows still lie in shared pages, and the budget has freed them at the mean compression.
-        keys.records.pack()
+        keys.stored_values.pack()
 
     assert sum(table.size for table in tables.values()) == pytest.approx(memory, rel=0.1)
     assert tables[name].size > memory / 10
@@ -120,7 +120,7 @@ def test_deleting_a_large_row_from_each_small_instance_frees_its_estimate(client
         client.kv.put(f"replicated/c/{instance}/photos/1", random.randbytes(6_000))
         for row in range(20):
             client.kv.put(f"replicated/c/{instance}/notes/{row}", b"the same words " * 15)
-    keys.records.pack()
+    keys.stored_values.pack()
     memory, photos = memory_of(keys), estimate(client)["photos"]
     for instance in range(200):
         client.kv.delete(f"replicated/c/{instance}/photos/1")
@@ -136,7 +136,7 @@ def test_kinds_and_rows_are_summed_over_instances_and_no_whole_key_is_named(clie
     for key in ("/registry/pods/a", "/registry/nodes/b", "cache/a", "token", "/token", "replicated/post/a"):
         client.kv.put(key, b"1")
     if is_packed:
-        keys_of(client).records.pack()
+        keys_of(client).stored_values.pack()
     assert {name: (table.kind, table.rows) for name, table in estimate(client).items()} == {
         "replicated/post/": ("fields", 2),
         "jobs": ("queue", 6),
@@ -168,7 +168,7 @@ def test_large_rows_do_not_make_a_survey_unpack_more_pages(client, monkeypatch):
     monkeypatch.setattr(sizes, "SAMPLED_PAIRS", 1_200)
     for n in range(500):
         client.kv.put(f"replicated/c/{n}/photos/1", bytes(12_000))
-    keys_of(client).records.pack()
+    keys_of(client).stored_values.pack()
     unpacked, unpack = [], CompressedPage.unpack
     monkeypatch.setattr(CompressedPage, "unpack", lambda page: unpacked.append(page) or unpack(page))
     assert estimate(client)["photos"].rows == pytest.approx(500, rel=0.1)
@@ -195,7 +195,7 @@ def test_instances_are_measured_with_their_indexes(client, monkeypatch, is_packe
         keys.indexes.catch_up()
         charged[name] = keys.charged_bytes - before
     if is_packed:
-        keys.records.pack()
+        keys.stored_values.pack()
     client.kv.put("replicated/mixed/a/packed/00000000000000000001", '"rewritten"')
     in_memory, under_quota = by_instance(client), by_instance(client, for_quota=True)
     assert [*in_memory] == [*under_quota] == ["b", "d", "a", "c"]
@@ -212,7 +212,7 @@ def test_the_largest_instances_are_found_among_more_than_are_kept_and_within_the
     for number in range(1_500):
         client.kv.put(f"replicated/c/{number}/note", bytes({7: 30_000, 1_234: 20_000}.get(number, 1)))
     client.kv.put("replicated/c/erased/.keys/rows", bytes(90_000))
-    keys_of(client).records.pack()
+    keys_of(client).stored_values.pack()
     assert [*by_instance(client)][:2] == ["7", "1234"]
     assert len(by_instance(client)) <= 20
     assert {*by_instance(client, within=(b"replicated/c/3/", b"replicated/c/7/no", b"replicated/c/999"))} == {

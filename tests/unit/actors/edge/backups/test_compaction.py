@@ -15,7 +15,7 @@ from quorate.settings.server_options import SERVER, config_of
 from storage.backup.catalog import name_of
 from storage.backup.file_format import Head
 from storage.backup.retention import DAY_S, RetentionPolicy
-from storage.backup.segments import Frame, Segment, cover, part_name, parts_in, segments_in
+from storage.backup.segments import ChangeSet, Segment, cover, part_name, parts_in, segments_in
 from storage.backup.target import PAGE_NAMES, TargetError
 from tests.simulation.life.bucket import Bucket
 from tests.simulation.life.loops import Time
@@ -91,7 +91,7 @@ class Leader:
     async def ship(self, count, kind="changes", pause_s=1):
         for _ in range(count):
             number = len(self.segments) + 1
-            self.segments.append(Segment(number, "ours", 1, [Frame(time.time(), number - 1, number, kind=kind)]))
+            self.segments.append(Segment(number, "ours", 1, [ChangeSet(time.time(), number - 1, number, kind=kind)]))
             self._write(f"log/{part_name(number)}", self.segments[-1].encode())
             await asyncio.sleep(pause_s)
 

@@ -15,7 +15,7 @@ from storage.backup.catalog import SERIES, name_of, number_of
 from storage.backup.file_format import BackupWriter, Head
 from storage.backup.replay import fetched
 from storage.backup.retention import DAY_S, LEVELS, RetentionPolicy
-from storage.backup.segments import MAGIC, Frame, Segment, part_name
+from storage.backup.segments import MAGIC, ChangeSet, Segment, part_name
 from storage.backup.target import PAGE_NAMES, Entry, Stored
 from storage.backup.timeline import Timeline
 from tests.simulation.life.loops import Time
@@ -62,7 +62,7 @@ class OldTarget(MemoryTarget):
         if name == NAME:
             return Stored(OwnershipLease("ours", 1, (), (), "", latest_number=self.bases).encode(), "")
         numbers = range(int(name[-12:]), int(name[:12]) + 1)
-        segments = (Segment(one, "ours", 1, [Frame(START + one, one - 1, one)]) for one in numbers)
+        segments = (Segment(one, "ours", 1, [ChangeSet(START + one, one - 1, one)]) for one in numbers)
         return Stored(MAGIC + b"".join(one.encode().removeprefix(MAGIC) for one in segments), "")
 
     def _download(self, call, name):

@@ -6,9 +6,9 @@ from msgspec.structs import replace
 from actors.edge.backups.shipping import LogEnd
 from actors.edge.backups.uncommitted import NoSegment, is_restored, next_segment
 from actors.raft.apply.changes import LastWrite, Preview
-from storage.backup.segments import Frame, Uncommitted
+from storage.backup.segments import ChangeSet, Uncommitted
 
-PREVIEW = Preview("old", 3, 50, LastWrite(3, 14), [Frame(0.0, 10, 12), Frame(0.0, 12, 14)])
+PREVIEW = Preview("old", 3, 50, LastWrite(3, 14), [ChangeSet(0.0, 10, 12), ChangeSet(0.0, 12, 14)])
 END = LogEnd(7, "old", 3, 10)
 
 
@@ -39,7 +39,7 @@ def test_two_histories_are_never_mixed(fields, outcome):
 
 
 def test_an_uncommitted_restore_needs_a_person():
-    assert next_segment(END, replace(PREVIEW, frames=[Frame(0.0, 10, 14, kind="break")])) == NoSegment.DOES_NOT_FIT
+    assert next_segment(END, replace(PREVIEW, frames=[ChangeSet(0.0, 10, 14, kind="break")])) == NoSegment.DOES_NOT_FIT
 
 
 @pytest.mark.parametrize(

@@ -22,11 +22,11 @@ def test_each_frame_of_a_burst_is_small_and_leads_to_the_state_of_its_revision(m
     tap.cut(keys, ASKED)
     for revision in range(1, 300):
         for key in random.sample([b"%d" % number for number in range(50)], 3):
-            if keys.record(key) and random.random() < 0.3:
+            if keys.stored(key) and random.random() < 0.3:
                 keys.remove(revision, key)
             else:
                 keys.put(revision, key, random.randbytes(200), 0)
-        states[revision] = dict(keys.records.pairs(*ALL_KEYS))
+        states[revision] = dict(keys.stored_values.pairs(*ALL_KEYS))
     state, reached = {}, 0
     for frame in tap.cut(keys, ASKED):
         state = {key: record for key, record in (state | frame.changes).items() if record}

@@ -16,7 +16,7 @@ from quorate.replicated.calls import costs
 from storage.kv.messages import protocol as kv
 from storage.kv.messages.commit_protocol import CounterCommit, OutOfBounds, WideTicket
 from storage.kv.messages.keys import prefix_span
-from storage.kv.state.records import deadline_of, value_of
+from storage.kv.state.stored_values import deadline_of, value_of
 from storage.levels import LEVEL, SERVED_LEVEL
 from tests.unit.actors.runtime.virtual_time import story
 from tests.unit.quorate.replicated.rivals import Process, World, now
@@ -304,7 +304,7 @@ async def test_a_call_that_keeps_losing_its_bounds_gets_a_reservation(monkeypatc
 
     class Unlucky(Process):
         async def propose(self, command, *, timeout_s=None):
-            if not world.store.keyspace.record(reservations):
+            if not world.store.keyspace.stored(reservations):
                 world.store.apply(kv.put(key, b"0"))
             result = await super().propose(command)
             world.store.apply(kv.put(key, b"1"))

@@ -16,7 +16,7 @@ from storage.kv.messages.commit_protocol import FindClosed
 from storage.kv.messages.keys import prefix_span
 from storage.kv.messages.restore_protocol import InstancePart, RestoreInstance, encode_instance_part
 from storage.kv.state.keyspace import PendingDelete
-from storage.kv.state.records import value_of
+from storage.kv.state.stored_values import value_of
 from tests.unit.actors.runtime.virtual_time import story
 from tests.unit.quorate.replicated.rivals import HOP_S, Process, World, now
 

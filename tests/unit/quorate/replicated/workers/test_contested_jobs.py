@@ -7,7 +7,7 @@ import pytest
 from quorate import Queue, Replicated, command, consume
 from quorate.replicated.workers.ready_queues import AllQueues
 from storage.kv.messages.keys import prefix_span
-from storage.kv.state.records import value_of
+from storage.kv.state.stored_values import value_of
 from tests.unit.actors.runtime.virtual_time import story
 from tests.unit.quorate.replicated.rivals import World, now
 

@@ -154,7 +154,7 @@ def test_a_timer_that_is_moved_10_000_times_is_one_job(client, pages):
     for number in range(10_000):
         pages.add(f"a {number}", delay_s=number + 1)
     assert [key.split("/")[5] for key in job_keys(client)] == ["delayed", "keys"]
-    assert memory_of(client).store.keyspace.records.timed_count == 1
+    assert memory_of(client).store.keyspace.stored_values.timed_count == 1
     with consume(pages.jobs, (handled := []).append):
         client.drain(9_999)
         assert handled == []

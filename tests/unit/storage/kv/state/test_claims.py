@@ -20,7 +20,7 @@ from storage.kv.messages.keys import KEY_BYTES_MAX, key_bytes, prefix_span
 from storage.kv.messages.protocol import OVER_QUOTA, Put, decode_result, encode, etcd_result
 from storage.kv.state.claims import state_prefix
 from storage.kv.state.overdue import EXPIRED_KEYS_MAX
-from storage.kv.state.records import value_of
+from storage.kv.state.stored_values import value_of
 from storage.kv.store import KeyValueStore
 from storage.sessions import SessionMachine
 from storage.usage.quota import without_additions
@@ -74,7 +74,7 @@ def test_no_item_is_lost_or_doubled_whatever_its_key(seed: int) -> None:
     ends = ["", "a", "a~lost", "~failures=3", "a/b", "\ufffdxff", "\U0010ffff" * 500, "z" * 2_030]
     for step in range(150):
         key, item = QUEUE + rng.choice(ends), b"%d" % step
-        if store.keyspace.record(key_bytes(key)) is None:
+        if store.keyspace.stored(key_bytes(key)) is None:
             apply(store, Put(key, item))
             waiting[item] += 1
         how: Any = rng.choice(["done", "give_back", "retry", "set_aside"])
@@ -210,7 +210,7 @@ def test_claims_keep_what_they_have_left_across_the_rise_to_level_5_and_a_snapsh
     store = KeyValueStore()
     store.at_cluster_level(5)
     store.restore(old.snapshot())
-    key = store.keyspace.records.timers.ended_claims(65, 1)
+    key = store.keyspace.stored_values.timers.ended_claims(65, 1)
     assert etcd_result(store.read(encode(etcd.DeadlinesRequest(key)))).deadlines == [1_100]
     for time_ms, ready, end_ms in (64, 0, 65), (65, count - 1, 65), (65, count, None):
         store.advance(time_ms)

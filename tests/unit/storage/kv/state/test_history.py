@@ -32,7 +32,7 @@ from storage.kv.messages.protocol import (
     watch,
 )
 from storage.kv.state import history
-from storage.kv.state.records import value_of
+from storage.kv.state.stored_values import value_of
 from storage.kv.store import KeyValueStore
 from tests.unit.storage.kv.harness import apply, code, read
 
@@ -205,7 +205,7 @@ def test_a_snapshot_has_each_past_value_once() -> None:
 
     other = restarted(store)
     assert read(other, get("busy", 1)) == Found("busy", bytes(900_000), 1)
-    changes = other.keyspace.history.within(prefix_span(b""), 0, other.keyspace.records)
+    changes = other.keyspace.history.within(prefix_span(b""), 0, other.keyspace.stored_values)
     records = [record for one in changes for record in (one.before, one.after) if record]
     assert len({*map(id, records)}) == 40
 
@@ -221,10 +221,10 @@ def test_the_history_is_no_second_copy_of_new_keys() -> None:
     assert sum(len(one.after or b"") for one in keys.history.after(0)) < 10_000_000
     assert read(store, watch("k0", 0)) == Changes([Change("k0", values[0], 1), Change("k0", None, 61)], 61)
     assert read(store, watch("k1", 0)) == Changes([Change("k1", values[1], 2)], 61)
-    steps = keys.history.steps(0, keys.records, 1 << 20)
+    steps = keys.history.steps(0, keys.stored_values, 1 << 20)
     assert {key: record for _, step in steps for key, record in step.items()} == {
         b"k0": None,
-        **dict(keys.records.freeze()),
+        **dict(keys.stored_values.freeze()),
     }
 
 
@@ -235,7 +235,7 @@ def test_loading_the_history_reads_no_record(monkeypatch: pytest.MonkeyPatch) ->
     for command in put("a", b"1"), put("b", b"2"), delete("a"):
         store.apply(command)
     with monkeypatch.context() as patch:
-        patch.setattr(type(store.keyspace.records), "get", None)
+        patch.setattr(type(store.keyspace.stored_values), "get", None)
         other = restarted(store)
     assert read(other, watch("", 0, is_prefix=True)) == read(store, watch("", 0, is_prefix=True))
 

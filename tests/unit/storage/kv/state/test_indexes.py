@@ -11,7 +11,7 @@ import pytest
 
 from actors.edge.gateway.admission.permissions import keys_in, missing_right
 from storage.backup.staging import StorePlan
-from storage.backup.store_draft import Records, StoreDraft
+from storage.backup.store_draft import PartContent, StoreDraft
 from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages import protocol as kv
 from storage.kv.messages.commit_protocol import (
@@ -28,7 +28,7 @@ from storage.kv.messages.index_entries import IndexDefinition, IndexPart, row_ke
 from storage.kv.messages.protocol import Changed, KvResult, encode
 from storage.kv.state import index_maps, indexes, keyspace, sorter
 from storage.kv.state.indexes import INDEXES_MAX, STEP_ROWS_MAX
-from storage.kv.state.records import first_head
+from storage.kv.state.stored_values import first_head
 from storage.kv.store import KeyValueStore
 from storage.kv.tables import lookups
 from storage.usage.quota import Quota
@@ -316,7 +316,7 @@ def test_an_index_of_stored_forms_begins_at_level_5_on_every_server(others: int)
 def test_a_restored_index_of_stored_forms_waits_for_level_5(level: int, expected: str) -> None:
     by_keys = store_with(3, PLAN, level=level)
     draft = StoreDraft(by_keys.keyspace, StorePlan("overwrite", 0, 100, 100))
-    draft.add(encode(Records([ANY.key(TABLE).encode()], [first_head(100) + ANY.value])))
+    draft.add(encode(PartContent([ANY.key(TABLE).encode()], [first_head(100) + ANY.value])))
     assert draft.install() == 0
 
     for store in (by_keys, restarted(store_with(3, PLAN, ANY, level=5), level)):
@@ -328,7 +328,9 @@ def test_a_restored_table_is_indexed_anew() -> None:
     store = store_with(3, PLAN)
     pairs = {TABLE + "restored": row("p1"), BOTH.key(TABLE): BOTH.value}
     draft = StoreDraft(store.keyspace, StorePlan("overwrite", 0, 100, 100))
-    draft.add(encode(Records([key.encode() for key in pairs], [first_head(100) + value for value in pairs.values()])))
+    draft.add(
+        encode(PartContent([key.encode() for key in pairs], [first_head(100) + value for value in pairs.values()]))
+    )
 
     assert draft.install() == 0
     build(store)

@@ -4,7 +4,7 @@ import pytest
 
 from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages.protocol import Get, Leased, Put, encode, grant, renew, revoke, watch
-from storage.kv.state.records import key_value
+from storage.kv.state.stored_values import key_value
 from storage.kv.store import KeyValueStore
 from storage.sessions import SessionMachine
 from tests.unit.storage.kv.harness import apply, code, read
@@ -84,9 +84,9 @@ def test_a_lease_lasts_one_more_ttl_and_is_not_renewed() -> None:
     gone = etcd.LeaseKeepAliveResponse(etcd.ResponseHeader(0, 0, NOW_US), lease)
     assert store.apply(encode(etcd.LeaseKeepAliveRequest(lease))) == encode(gone)
     assert code(apply(store, revoke(other))) == ""
-    assert store.keyspace.record(b"held")
+    assert store.keyspace.stored(b"held")
     store.advance(19_000)
-    assert not store.keyspace.record(b"held")
+    assert not store.keyspace.stored(b"held")
 
 
 @pytest.mark.parametrize("level", [1, 3])
@@ -100,7 +100,7 @@ def test_locks_keep_their_order_and_lose_their_tokens(level: int) -> None:
     store.at_cluster_level(3)
     SessionMachine(store).recovered(NOW_US)
     keys = restarted(store).keyspace
-    found = [key_value(b"", keys.record(key.encode()) or b"") for key in leases]
+    found = [key_value(b"", keys.stored(key.encode()) or b"") for key in leases]
 
     assert [kv.create_revision for kv in found] == [kv.mod_revision for kv in found] == [NOW_US + 1, NOW_US + 2, 4]
     assert {key.decode(): lease.id for key, lease in keys.leases.of_key.items()} == leases
@@ -116,7 +116,7 @@ def test_large_revisions_have_the_same_records_in_a_batch(level: int, head_bytes
     for _ in range(5):
         alone.apply(PUT)
     together.apply_puts([PUT] * 5)
-    record = restarted(alone).keyspace.record(b"k") or b""
+    record = restarted(alone).keyspace.stored(b"k") or b""
 
     assert [*alone.snapshot()] == [*together.snapshot()]
     assert key_value(b"k", record) == etcd.KeyValue(b"k", 1, revision + 5, 6, b"v")

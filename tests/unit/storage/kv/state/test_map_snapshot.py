@@ -87,7 +87,7 @@ def test_an_index_of_expiring_rows_is_built_without_a_write_out_of_order(monkeyp
     use_tiny_pages(monkeypatch)
     keys = filled().keyspace
     with mock.patch.object(Entries, "put", side_effect=AssertionError):
-        built = Indexes.loaded(keys.records, keys.indexes.rows())
+        built = Indexes.loaded(keys.stored_values, keys.indexes.rows())
     assert built.size == keys.indexes.size
 
 
@@ -122,6 +122,6 @@ def test_a_damaged_page_is_neither_saved_nor_loaded(monkeypatch):
     with pytest.raises(BadSnapshotError, match="a page"):
         KeyValueStore().restore(chunks_of([whole[:-4].replace(b"\x28\xb5\x2f\xfd", bytes(4), 1)]))
 
-    damage(store.keyspace.records)
+    damage(store.keyspace.stored_values)
     with pytest.raises(DamagedPageError):
         list(store.snapshot())

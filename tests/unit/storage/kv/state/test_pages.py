@@ -16,7 +16,7 @@ def rows(count):
 
 
 def hot_bytes(*maps):
-    return sum(weight_of(block.hot) for one in maps for _, block in one.frozen_blocks())
+    return sum(weight_of(block.hot) for one in maps for _, block in one.frozen_segments())
 
 
 @pytest.fixture
@@ -65,7 +65,9 @@ def test_a_map_with_tiny_pages_and_its_copies_behave_as_dicts(monkeypatch, seed)
             assert paged.keys_with(NOTED_PART, start, 2) == [one for one in noted if one >= start][:2]
             assert [*paged.freeze()] == sorted(model.items())
             assert paged.size() == sum(map(len, [*model, *model.values()]))
-            paid = (block for first, block in zip(paged._firsts, paged._blocks, strict=True) if first in paged._written)
+            paid = (
+                block for first, block in zip(paged._firsts, paged._segments, strict=True) if first in paged._written
+            )
             assert paged._hot_bytes == sum(block.weight() for block in paid)
             twins = [*rng.sample(twins, min(2, len(twins))), (paged.copy(), dict(model))]
 
@@ -101,7 +103,7 @@ def test_deletes_free_pages(budget):
     filled = SortedMap.of_sorted(rows(4000))
     for key, _ in random.Random(1).sample([*rows(4000)], 3600):
         filled.delete(key)
-    pages = [page for _, block in filled.frozen_blocks() for page in block.pages]
+    pages = [page for _, block in filled.frozen_segments() for page in block.pages]
     assert sum(page.count for page in pages) <= 450
     assert len(pages) < 80
 
@@ -159,4 +161,4 @@ def test_an_exchange_frees_large_values_at_once(budget):
 
     filled.exchange({b"007": pairs[b"007"]}, {})
 
-    assert sum(page.count for _, block in filled.frozen_blocks() for page in block.pages) == 199
+    assert sum(page.count for _, block in filled.frozen_segments() for page in block.pages) == 199

@@ -13,7 +13,7 @@ from storage.kv.messages.protocol import encode
 from storage.kv.state import queue_timers
 from storage.kv.state.claims import state_prefix
 from storage.kv.state.overdue import EXPIRED_KEYS_MAX
-from storage.kv.state.records import value_of
+from storage.kv.state.stored_values import value_of
 from storage.kv.state.timers import Timers
 from storage.kv.store import KeyValueStore
 
@@ -52,7 +52,7 @@ def test_a_backlog_delays_no_other_queue_from_level_7_on(level: int, timers: lis
     assert (ready(store, BULK), ready(store, TIMERS)) == (ITEMS, [b"timer"])
 
 
-def in_turns(deadlines: dict[bytes, int], wall_ms: int) -> list[bytes]:
+def round_robin(deadlines: dict[bytes, int], wall_ms: int) -> list[bytes]:
     """The rule, worked out from all keys: first by an item's place in its queue, then by that queue's first timer."""
     places, firsts, ranked = Counter[bytes](), dict[bytes, tuple[int, bytes]](), []
     for deadline, key in sorted((deadline, key) for key, deadline in deadlines.items() if 0 < deadline <= wall_ms):
@@ -79,9 +79,9 @@ def test_the_choice_follows_from_the_deadlines_alone(seed: int, monkeypatch: pyt
             if old != deadlines[key]:
                 timers.reschedule(key, old, deadlines[key])
         wall_ms, most = rng.randrange(20), rng.randrange(1, 30)
-        assert copied.due(wall_ms, most, 7) == in_turns(copied_deadlines, wall_ms)[:most]
+        assert copied.due(wall_ms, most, 7) == round_robin(copied_deadlines, wall_ms)[:most]
         copied, copied_deadlines = timers.copy(), dict(deadlines)
-        assert timers.due(wall_ms, most, 7) == in_turns(deadlines, wall_ms)[:most]
+        assert timers.due(wall_ms, most, 7) == round_robin(deadlines, wall_ms)[:most]
 
 
 def test_keys_that_expire_get_the_rest_of_a_step() -> None:

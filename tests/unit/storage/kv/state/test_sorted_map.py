@@ -10,7 +10,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from storage.kv.state.sorted_map import BLOCK_PAIRS_MAX, SortedMap
+from storage.kv.state.sorted_map import SEGMENT_PAIRS_MAX, SortedMap
 
 KEYS = st.text(alphabet="ab\u00e9\U0001f600", max_size=4).map(str.encode)
 
@@ -28,7 +28,7 @@ class MapLife(RuleBasedStateMachine):
         self.map.put(key, value)
         self.model[key] = value
 
-    @rule(prefix=KEYS, count=st.integers(1, 3 * BLOCK_PAIRS_MAX), shuffle=st.integers(0, 9))
+    @rule(prefix=KEYS, count=st.integers(1, 3 * SEGMENT_PAIRS_MAX), shuffle=st.integers(0, 9))
     def put_many(self, prefix: bytes, count: int, shuffle: int) -> None:
         keys = [prefix + b"%05d" % number for number in range(count)]
         if shuffle:
@@ -106,12 +106,12 @@ def test_blocks_stay_bounded_however_keys_come_and_go() -> None:
     filled = SortedMap()
     for key in keys:
         filled.put(key, b"")
-    assert max(block.count for block in filled._blocks) <= BLOCK_PAIRS_MAX
-    assert len(filled._blocks) < 3 * len(keys) / BLOCK_PAIRS_MAX
+    assert max(block.count for block in filled._segments) <= SEGMENT_PAIRS_MAX
+    assert len(filled._segments) < 3 * len(keys) / SEGMENT_PAIRS_MAX
 
     for key in keys[200:]:
         filled.delete(key)
-    assert len(filled._blocks) < 10
+    assert len(filled._segments) < 10
 
 
 def test_a_range_is_found_without_a_scan_of_its_block_also_after_writes() -> None:
@@ -136,7 +136,7 @@ def test_a_range_is_found_without_a_scan_of_its_block_also_after_writes() -> Non
     assert list(copy.pairs(b"0", b"9")) == before
 
 
-@pytest.mark.parametrize("count", [0, 1, BLOCK_PAIRS_MAX - 1, BLOCK_PAIRS_MAX, BLOCK_PAIRS_MAX + 1, 3000])
+@pytest.mark.parametrize("count", [0, 1, SEGMENT_PAIRS_MAX - 1, SEGMENT_PAIRS_MAX, SEGMENT_PAIRS_MAX + 1, 3000])
 def test_a_map_made_of_sorted_pairs_is_like_any_other(count: int) -> None:
     """Keys below the first, between and behind them find their place."""
     pairs = [(f"b{number:05}".encode(), b"%d" % number) for number in range(count)]

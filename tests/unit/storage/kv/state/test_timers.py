@@ -12,13 +12,13 @@ import msgspec
 import pytest
 
 from storage.backup.staging import StorePlan
-from storage.backup.store_draft import Records, StoreDraft
+from storage.backup.store_draft import PartContent, StoreDraft
 from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages import protocol as kv
 from storage.kv.messages.commit_protocol import Commit, CommitConflict, Fetch, Fetched, TimedCommit
 from storage.kv.state import keyspace
 from storage.kv.state.deadlines import EXPIRY_MAX_MS
-from storage.kv.state.records import deadline_of, first_head, with_deadline
+from storage.kv.state.stored_values import deadline_of, first_head, with_deadline
 from storage.kv.store import KeyValueStore
 from storage.usage.quota import Quota
 from tests.support.tiny_pages import use_tiny_pages
@@ -180,7 +180,7 @@ def test_a_write_to_an_overdue_key_makes_a_new_one(store: KeyValueStore) -> None
     store.advance_wall(START_MS + 10)
     apply(store, kv.encode(Commit(writes={"d": 5})))
     assert read(store, kv.watch("d", 1)) == kv.Changes([kv.Change("d", None, 3), kv.Change("d", b"5", 4)], 4)
-    assert deadline_of(store.keyspace.record(b"d")) == 0
+    assert deadline_of(store.keyspace.stored(b"d")) == 0
 
 
 def test_a_key_with_a_lease_and_a_deadline_ends_with_the_first(store: KeyValueStore) -> None:
@@ -280,7 +280,7 @@ def test_a_restore_into_a_live_store_counts_the_backups_age(store: KeyValueStore
     deadlines = {"b": START_MS + 20, "d": 0, "old": START_MS - 1, "older": 1}
     records = [with_deadline(first_head(1) + b"restored", deadline) for deadline in deadlines.values()]
     draft = StoreDraft(store.keyspace, StorePlan(mode, 0, 100, 100))
-    assert draft.add(kv.encode(Records([key.encode() for key in deadlines], records))) == ""
+    assert draft.add(kv.encode(PartContent([key.encode() for key in deadlines], records))) == ""
     store.advance_wall(START_MS + 10)
     assert isinstance(draft.install(), int)
     for one in (copy_of(store), store):

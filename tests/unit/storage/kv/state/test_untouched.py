@@ -15,10 +15,10 @@ def test_one_change_is_found_exactly_in_the_ranges_that_have_it(packing, changed
     keys, rng = Keyspace(has_versions=True), Random(0)
     keys.put_all([1] * 3_000, [b"%04d" % number for number in range(3_000)], [b"old"] * 3_000)
     if packing == "before":
-        keys.records.pack()
+        keys.stored_values.pack()
     keys.put(2, changed, b"new")
     if packing == "after":
-        keys.records.pack()
+        keys.stored_values.pack()
     keys.history = History(2)
     keys.history.tombstones = Tombstones(0)
     for bounds in (0, 1_500), (1_501, 3_000), (0, 3_000), *(sorted(rng.sample(range(3_000), 2)) for _ in range(10)):

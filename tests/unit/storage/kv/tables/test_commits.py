@@ -81,7 +81,7 @@ def test_a_dead_clients_reservation_holds_up_only_its_keys_and_runs_out(store: K
     assert isinstance(apply(store, replace(rival, writes={"t/b": b""})), kv.Changed)
     store.advance(100)
     assert isinstance(apply(store, rival), kv.Changed)
-    assert store.keyspace.record(b"reservations") is None
+    assert store.keyspace.stored(b"reservations") is None
 
 
 def blocked(store: KeyValueStore, *keys: str) -> list[str]:
@@ -147,7 +147,7 @@ def test_very_many_lost_rows_are_joined_within_their_tables(store: KeyValueStore
     keys = [f"{table}/{number}" for table in "az" for number in range(1_000)]
     apply(store, Commit(writes=dict.fromkeys(keys, b"")))
     apply(store, Commit(1, absent=keys, ticket=LOSER))
-    assert len(store.keyspace.record(b"reservations") or b"") < 4_000
+    assert len(store.keyspace.stored(b"reservations") or b"") < 4_000
     assert blocked(store, "t/a", *keys[::37]) == keys[::37]
 
 

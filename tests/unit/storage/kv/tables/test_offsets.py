@@ -51,7 +51,7 @@ def test_a_page_is_a_slice(store, expires, steps):
             offset = rng.randrange(len(whole) + 3)
             answer = ask(store, OffsetFetch([], [OffsetPage(*span, reverse, 3, offset)], [], revision, reader))
             assert answer.pages == [(whole[offset : offset + 3], len(whole) > offset + 3)]
-    assert store.keyspace.records.has_pages()
+    assert store.keyspace.stored_values.has_pages()
     assert had_overdue == expires
 
 

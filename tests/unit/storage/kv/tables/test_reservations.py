@@ -6,7 +6,7 @@ from storage.kv.messages import protocol as kv
 from storage.kv.messages.claim_protocol import Claim, ClaimOutcome
 from storage.kv.messages.commit_protocol import Commit, CommitConflict, Ticket, TimedCommit
 from storage.kv.state import claims
-from storage.kv.state.records import value_of
+from storage.kv.state.stored_values import value_of
 from storage.kv.store import KeyValueStore
 from transport.frozen_texts import QUEUE_RESERVED
 
@@ -45,7 +45,7 @@ def test_consumers_wait_for_a_call_that_has_lost_on_the_length(store):
     in_commit = apply(store, TimedCommit(claims=[Claim(QUEUE, 1_000, ["b"])]))
     assert (in_commit.items, in_commit.drained) == ({}, [])
     assert isinstance(submit(store, 10), kv.Changed)
-    assert store.keyspace.record(TURNS.encode()) is None
+    assert store.keyspace.stored(TURNS.encode()) is None
     assert take(store, "a").items
 
 
@@ -70,7 +70,7 @@ def test_a_dead_caller_holds_up_one_queue_until_its_reservation_runs_out(store):
     assert apply(store, Claim("replicated/c/i/r/", 1_000, ["a"])).items
     store.advance(1_000)
     assert take(store, "a").items
-    assert store.keyspace.record(TURNS.encode()) is None
+    assert store.keyspace.stored(TURNS.encode()) is None
 
 
 def test_consumers_get_a_turn_as_long_as_their_wait_before_later_calls(store):
@@ -97,7 +97,7 @@ def test_a_call_that_keeps_losing_lets_the_consumers_through(store):
 
 
 def ready(store):
-    return b"".join(value_of(record) for _, record in store.keyspace.records.pairs(QUEUE.encode(), END.encode()))
+    return b"".join(value_of(record) for _, record in store.keyspace.stored_values.pairs(QUEUE.encode(), END.encode()))
 
 
 def come_due(store, items):

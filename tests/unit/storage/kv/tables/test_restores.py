@@ -17,7 +17,7 @@ from storage.kv.messages.index_entries import IndexDefinition, IndexPart
 from storage.kv.messages.keys import prefix_span
 from storage.kv.messages.layout import RESTORES
 from storage.kv.messages.restore_protocol import InstancePatch, PatchInstance, RestoreInstance, encode_instance_part
-from storage.kv.state.records import deadline_of, value_of
+from storage.kv.state.stored_values import deadline_of, value_of
 from storage.kv.store import BackgroundWork, KeyValueStore
 from storage.kv.tables.restores import HOLD_MS, IDLE_MS
 from storage.levels import INSTANCE_RESTORE_LEVEL, LEVEL

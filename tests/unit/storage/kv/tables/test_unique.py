@@ -9,7 +9,7 @@ from storage.kv.messages.commit_protocol import TimedCommit
 from storage.kv.messages.index_entries import IndexDefinition, IndexPart
 from storage.kv.messages.layout import UNIQUE_FLAG
 from storage.kv.messages.protocol import Delete, Put, encode, put
-from storage.kv.state.records import value_of
+from storage.kv.state.stored_values import value_of
 from storage.kv.store import KeyValueStore
 from storage.kv.tables import unique
 from storage.kv.tables.unique import DuplicateSearch
@@ -82,7 +82,7 @@ def test_the_value_of_an_expired_row_is_free_before_the_row_is_removed():
 
     store.advance_wall(2_000)
 
-    assert store.keyspace.records.get(f"{TABLE}999".encode())
+    assert store.keyspace.stored_values.get(f"{TABLE}999".encode())
     assert not is_refused(store, Put(f"{TABLE}new", row(999)))
 
 

@@ -54,7 +54,7 @@ def test_a_new_instance_is_protected_from_the_first_command_of_any_kind():
         assert is_refused(new_store(), command), command
     for command in commands_for(new_store(), {table + "1": row("a")}):
         assert not is_refused(store := new_store(), command)
-        assert store.keyspace.record((EMAIL.key(table) + UNIQUE_FLAG).encode()), command
+        assert store.keyspace.stored((EMAIL.key(table) + UNIQUE_FLAG).encode()), command
     assert new_store().apply_puts([put(table + key, row("a")) for key in "12"]) is None
 
 

@@ -5,7 +5,7 @@ import json
 from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages.commit_protocol import Commit
 from storage.kv.messages.protocol import Cas, Delete, Put, PutIf, PutMany, Txn, encode
-from storage.kv.state.records import revision_of, value_of
+from storage.kv.state.stored_values import revision_of, value_of
 from transport.frozen_texts import NOT_UNIQUE
 
 
@@ -32,7 +32,7 @@ def commands_for(store, writes):
         yield PutMany([*writes], [*writes.values()])
         if len(writes) == 1:
             [(key, value)] = writes.items()
-            record = store.keyspace.record(key.encode())
+            record = store.keyspace.stored(key.encode())
             yield from (Put(key, value), PutIf(key, value, revision_of(record)), etcd.PutRequest(key.encode(), value))
             yield Cas(key, record and value_of(record), value)
             unchanged = etcd.Compare(target=etcd.CompareTarget.MOD, key=key.encode(), mod_revision=revision_of(record))

@@ -1,15 +1,15 @@
-"""A block of a sorted map (sorted_map.py), which holds the pairs of one range of keys.
+"""A segment of a sorted map (sorted_map.py), which holds the pairs of one range of keys.
 
 The pairs that were written lately are *hot*, and lie in a dict. The others are *cold*, and lie in compressed *pages*
 (pages.py), which are in key order. The *range* of a page goes from its first key up to the next page's first key. The
 first page's range also has all lower keys, and the last page's all higher ones.
 
 A write changes no page. It marks the key as stale there, and puts the pair into the dict. So each key counts in one
-place only, and a page is compressed anew once for all the writes that it has had when its block is packed.
+place only, and a page is compressed anew once for all the writes that it has had when its segment is packed.
 
 So a key's value is in `hot` if the key is there, and otherwise in its page unless the key is in `stale`. A deleted cold
-key is stale without being hot. To *pack* a block is to move its hot pairs into new pages. The hot keys in the range of
-a page lie *beside* that page, and a *run* is a page's current pairs merged with those beside it, in order.
+key is stale without being hot. To *pack* a segment is to move its hot pairs into new pages. The hot keys in the range
+of a page lie *beside* that page, and a *run* is a page's current pairs merged with those beside it, in order.
 
 The map itself writes to `hot` and keeps the counts. A `number` is the position of a page in `pages`.
 """
@@ -33,7 +33,7 @@ _FIRST: Final = attrgetter("first")
 _COUNT: Final = attrgetter("count")
 
 
-class MapBlock(Struct, eq=False, gc=False):
+class MapSegment(Struct, eq=False, gc=False):
     """The pairs of one range of keys."""
 
     count: int = 0
@@ -44,17 +44,17 @@ class MapBlock(Struct, eq=False, gc=False):
     """The keys in pages that were overwritten or deleted since. It is a dict with no values, because the garbage
     collector would track a set."""
     deletes: int = 0
-    """How many deletes have left a dead pair in a page since the block was packed."""
+    """How many deletes have left a dead pair in a page since the segment was packed."""
     epoch: object = None
-    """The token of the map that may change the block in place. Any other map shares the block, and has to copy it
+    """The token of the map that may change the segment in place. Any other map shares the segment, and has to copy it
     first. This has nothing to do with the epochs that a restore begins."""
     order: list[bytes] | None = None
     """The hot keys in order, or None until a read of a range needs them. From then on, the map updates this list
     whenever it adds or removes a hot key."""
 
     @classmethod
-    def of_pages(cls, pages: Iterable[CompressedPage]) -> MapBlock:
-        """A block without hot pairs."""
+    def of_pages(cls, pages: Iterable[CompressedPage]) -> MapSegment:
+        """A segment without hot pairs."""
         pages = tuple(pages)
         return cls(sum(page.count for page in pages), pages=pages)
 
@@ -62,15 +62,15 @@ class MapBlock(Struct, eq=False, gc=False):
         """About how much memory its changes take until it is packed."""
         return weight_of(self.hot) + DELETED_BYTES * self.deletes
 
-    def copy(self, epoch: object) -> MapBlock:
-        """An equal block that can be changed."""
+    def copy(self, epoch: object) -> MapSegment:
+        """An equal segment that can be changed."""
         order = self.order.copy() if self.order else None
-        return MapBlock(self.count, self.hot.copy(), self.pages, self.stale.copy(), self.deletes, epoch, order)
+        return MapSegment(self.count, self.hot.copy(), self.pages, self.stale.copy(), self.deletes, epoch, order)
 
-    def joined(self, upper: MapBlock) -> MapBlock:
-        """One block for this and the next."""
+    def joined(self, upper: MapSegment) -> MapSegment:
+        """One segment for this and the next."""
         hot, stale = self.hot | upper.hot, self.stale | upper.stale
-        return MapBlock(self.count + upper.count, hot, self.pages + upper.pages, stale, self.deletes + upper.deletes)
+        return MapSegment(self.count + upper.count, hot, self.pages + upper.pages, stale, self.deletes + upper.deletes)
 
     def get(self, key: bytes) -> bytes | None:
         """The value of a key, None when there is none."""
@@ -149,7 +149,7 @@ class MapBlock(Struct, eq=False, gc=False):
         return count
 
     def rank(self, key: bytes) -> int:
-        """How many of the block's keys are lower than this key. At most one page is read."""
+        """How many of the segment's keys are lower than this key. At most one page is read."""
         rank = len(self.hot_keys(b"", key))
         if self.pages and self.pages[0].first < key:
             number = self._number_of(key)
@@ -165,7 +165,7 @@ class MapBlock(Struct, eq=False, gc=False):
         cold_before = [0, *accumulate(map(_COUNT, self.pages))]  # for each page, the pairs in the pages before it
 
         def keys_below(number: int) -> int:
-            """How many of the block's keys come before the range of a page."""
+            """How many of the segment's keys come before the range of a page."""
             first = self.pages[number].first if number else b""
             return cold_before[number] + bisect_left(hot, first) - bisect_left(stale, first)
 
@@ -187,8 +187,8 @@ class MapBlock(Struct, eq=False, gc=False):
         likely = (pairs for pairs in (self.hot, *map(self._current, pages)) if part in b"".join(pairs))
         return sorted(key for pairs in likely for key in pairs if part in key)
 
-    def packed(self, pairs_max: int = maxsize) -> MapBlock:
-        """An equal block without hot pairs and stale keys. It shares the pages in whose range nothing has changed.
+    def packed(self, pairs_max: int = maxsize) -> MapSegment:
+        """An equal segment without hot pairs and stale keys. It shares the pages in whose range nothing has changed.
 
         pairs_max: about how many pairs a new page has at most.
         """

@@ -1,9 +1,8 @@
 """Makes the parts that the Raft actor shares with its apply loop, its waiting reads and its status.
 
-The *core* is the Raft algorithm, and the *applier* applies committed entries to the state machine. The other parts are
-made here, in the order in which they need each other. `send` sends (server id, message) pairs to other servers.
-`loaded_keyspace` gives the store's keys, or None while they are loading, whereas `applier.keyspace` gives whatever keys
-the applier has at the moment.
+The parts other than the core and the applier are made here, in the order in which they need each other. `send` sends
+(server id, message) pairs to other servers. `loaded_keyspace` gives the store's keys, or None while they are loading,
+whereas `applier.keyspace` gives whatever keys the applier has at the moment.
 """
 
 import time

@@ -1,12 +1,12 @@
 """Keeps the reads and watches that Raft cannot answer yet.
 
 A linearizable read waits until the core has confirmed which index the answer must include. A stale read waits only
-while a starting server loads its state. A *watch* here is not a client's watch of keys. It is a long poll from the
+while a starting server loads its state. The watches here are not clients' watches of keys. Each is a long poll from the
 `Node` that runs this server, and waits until the leader changes or further entries are applied.
 
-A query is a pair of the gateway's *key* for the request, and the query's bytes. A batch of linearizable queries gets a
-number, its *token*, which the core returns together with the index. The applier (apply/applier.py) then answers them
-once that index is applied. A request for a snapshot waits for an index in the same way.
+A query is a pair of the gateway's key for the request, and the query's bytes. A batch of linearizable queries gets a
+token, which the core returns together with the index. The applier (apply/applier.py) then answers them once that index
+is applied. A request for a snapshot waits for an index in the same way.
 
 `LocalReads` is not used in this file. It is the interface through which the Raft actor takes reads from clients on the
 same machine, without a detour through the gateway.

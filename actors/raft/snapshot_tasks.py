@@ -7,12 +7,10 @@
   tells the core, which drops the log that the snapshot replaces.
 - `ChunkSender` reads the chunks of a snapshot from the disk for a peer that needs them (core/snapshots.py).
 
-The persistence actor does all reading and writing. A snapshot is a series of *chunks*. They are first *staged*, which
-means written to disk without counting yet, and one last write then puts the snapshot *in force*. `Headroom`
-(memory/headroom.py) tells the *margin*, which is the memory left below this server's limit, and whether the server is
-*short* of memory.
+The persistence actor does all reading and writing. A snapshot's chunks are first staged, and one last write then puts
+the snapshot in force. `Headroom` (memory/headroom.py) tells the margin, and whether the server is short of memory.
 
-Two words have a second meaning here. `SnapshotRestorer` restores a snapshot, but elsewhere a *restore* is that of a
+Two words have a second meaning here. `SnapshotRestorer` restores a snapshot, but elsewhere a restore is that of a
 backup, which is uploaded through the log in parts. Until its last entry, those parts are called staged too
 (`staged_bytes`). A `RestorableStore` is the key-value store that can take such a restore, a `RestorableMachine` is the
 same for a program's own state machine, and both are a `StagingMachine`.
@@ -74,7 +72,7 @@ in memory, because the snapshot in progress keeps the old pages that they replac
 STEP_CHUNKS_MAX = 64
 """The most chunks in one write."""
 CHUNKING_S = 0.005
-"""How long chunks are made before the event loop gets a turn. Entries are applied in each such pause, and the write
+"""How long chunks are made before a pause for the event loop. Entries are applied in each such pause, and the write
 then needs more chunks to keep ahead of the log. So pauses should be rare."""
 PACKING_DELAY_S = 0.05
 """Packing begins this long after a large change, so that the requests which have waited for the change go first."""

@@ -5,9 +5,6 @@ Do not rename the fields of ``RaftStatus`` and ``PeerStatus``, because scripts r
 `StatusReporter.report` builds a `RaftStatus` in layers: `raft_status` fills in what the core knows, `with_comparison`
 adds what the comparison of replicas has found, and `with_store` adds the size of the key-value store, if there is one.
 `raft_view` makes the smaller `RaftView` for the reconciler, and `index_builds` estimates the progress of index builds.
-
-A *dispute* is a difference between the servers' stores that no majority could settle, and its *sides* are the groups of
-equal stores. A store that was outvoted is in *quarantine*, and its files are kept as *evidence* (apply/comparison.py).
 """
 
 import os

@@ -4,20 +4,13 @@
 `Suspensions` notices when the machine has slept, `expect_forwarded` lets a follower answer the writes that it has
 forwarded, and `answer_local` decides which reads a server can answer alone. There are four kinds of read:
 
-- A *linearizable* read needs an index from the leader (core/reads.py).
-- An *attested* read is as safe, but the client confirms the leader itself, by asking a majority for their terms.
-- A *local* read comes from a replicated call, whose commit later checks that it was current.
-- A *stale* read takes whatever this server has.
+- A linearizable read needs an index from the leader (core/reads.py).
+- An attested read needs none, because the client confirms the leader itself.
+- A local read needs none either, because the call's commit checks it.
+- A stale read takes whatever this server has.
 
-The *applier* (apply/applier.py) owns the state machine, and collects each answer under the *key* by which the gateway
-knows the request.
-
-There are four reasons to doubt a server's copy of the state:
-
-- It *differs* if a comparison of the replicas has found it unlike the others.
-- It is in *quarantine* once a majority has outvoted it, or if it is damaged.
-- In a *dispute*, the copies differ and no majority can say which is right.
-- In a *divergence*, the leader's log contradicts what is committed here, as when a data directory was put back.
+A server doubts its copy of the state if a comparison has found it unlike the others, if it is in quarantine or in a
+dispute, or if it has a divergence (core/state.py).
 """
 
 from collections.abc import Callable

@@ -4,10 +4,9 @@ A view shares its memory with the store (storage/kv/state/sorted_map.py), and st
 meanwhile.
 
 The client chooses a random number for its backup, and asks for one page after another. The first request, with an empty
-`start`, makes the view, and `Views` keeps it between the requests. A key's *record* is its value with a *head* in
-front, which holds the key's revisions and other metadata.
+`start`, makes the view, and `Views` keeps it between the requests.
 
-A `BackupView` gives pages of keys, and can start at any key. A `StateView` gives the *chunks* of a program's own
+A `BackupView` gives pages of keys, and can start at any key. A `StateView` gives the chunks of a program's own
 snapshot, which can be read only once and in order. The `next` of a page is the `start` of the following one, or "" at
 the end.
 """
@@ -41,9 +40,8 @@ _log = logger("quorate.raft")
 class BackupView:
     """A frozen view of the keys.
 
-    It leaves out the keys that a large delete (a *sweep*) has yet to remove, because a restore would not continue that
-    delete. It does include keys that are past their deadline, because a delayed item of a queue must still become
-    ready.
+    It leaves out the keys that a sweep has yet to remove, because a restore would not continue that delete. It does
+    include keys that are past their deadline, because a delayed item of a queue must still become ready.
     """
 
     def __init__(self, keys: Keyspace) -> None:

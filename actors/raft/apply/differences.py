@@ -1,16 +1,13 @@
 """The messages with which the servers compare their stores, and the functions that say which servers differ.
 
-In a *round*, the leader sends `CompareReplicas`, each server answers with its `Digests`, and the leader tells all of
-them the `ComparisonResult`. A *digest* is a hash of a server's state, or a checksum of one entry's results. The
-functions below take `values`, which has each server's digest of the same thing, by server id.
+The functions below take `values`, which has each server's digest of the same thing, by server id.
 
 A majority alone does not prove a digest right, because a server that got its store from another repeats that server's
-faults. So each server also reports its *lineage*, which says where its copy comes from (actors/raft/core/lineage.py).
-Suppose that servers A and B have one digest, and C has another:
+faults. So each server also reports its lineage (actors/raft/core/lineage.py). Suppose that servers A and B have one
+digest, and C has another:
 
-- If A and B count as independent copies, C is *outvoted*. It goes into *quarantine*, which means that it answers no
-  reads until the leader has *resynced* it by sending a snapshot.
-- Otherwise no digest can be shown to be right, and the servers are in a *dispute*, which an operator may decide.
+- If A and B count as independent copies, C is outvoted, and goes into quarantine.
+- Otherwise no digest can be shown to be right, and the servers are in a dispute.
 
 Some messages keep an older name on the wire, such as "raft.verdict", because servers of other releases know them by it.
 """

@@ -3,8 +3,8 @@
 - A command may hang or end the process, and does so again after each restart, because the server applies it again.
   `ApplyingHint` records which entry is being applied, so that the server can name that entry to the operator.
 - The server sometimes needs an empty state machine, for example to replay its log. But a factory such as `lambda: book`
-  returns the same object each time, which is called a *reused* object here. `OwnMachines` then empties that object by
-  restoring a snapshot that `_InitialState` took before the first command.
+  returns the same object each time. `OwnMachines` then empties that object by restoring a snapshot that `_InitialState`
+  took before the first command.
 """
 
 import os

@@ -6,12 +6,12 @@ and does no I/O.
 1. The first replay begins at once.
 2. If a command raises the same exception in the replay, it has hit a bug that every server has. The next replay answers
    the command as failed (`SessionMachine.fail`), and continues.
-3. Rule 2 never applies to an error that *depends on the machine*, such as `MemoryError`, because other servers may have
+3. Rule 2 never applies to an error that depends on the machine, such as `MemoryError`, because other servers may have
    applied the command. Nor can it apply to an error outside of a command. If one of these errors occurs again, the
    server does not exit. It pauses before it retries the entry, twice as long each time, up to `PAUSE_MAX_S`.
 
-A server also replays its log when it finds a *damaged page*, which is a compressed block of the store that has gone bad
-in memory. `error` and `warnings` describe both kinds of replay for `health`.
+A server also replays its log when it finds that a compressed page of the store has gone bad in memory. `error` and
+`warnings` describe both kinds of replay for `health`.
 """
 
 from math import inf

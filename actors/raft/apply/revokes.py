@@ -1,13 +1,12 @@
 """Holds back the answer to a revoke until the last key of its lease is gone.
 
 A client that has revoked a lease expects its keys to be gone. But a lease with many keys ends in several steps, each an
-entry of the log, and the store returns the result at the first step (storage/kv/store.py). Meanwhile the lease is
-*ending*: the store still lists it, with an `ends_ms` that the store's time has reached. So the applier (applier.py)
-offers every answer to `hold`, and calls `take_finished` after later entries.
+entry of the log, and the store returns the result at the first step (storage/kv/store.py). Meanwhile the store still
+lists the lease, with an `ends_ms` that the store's time has reached. So the applier (applier.py) offers every answer to
+`hold`, and calls `take_finished` after later entries.
 
-An answer is (the gateway's number for the request, a code such as "ok", the result). An *envelope* is what a client's
-request puts into the log: a first byte for its kind, and then one command or several commands of a session. One answer
-covers a whole envelope, so it may have to wait for several leases.
+An answer is (the gateway's number for the request, a code such as "ok", the result). One answer covers a whole
+envelope, so it may have to wait for several leases.
 """
 
 from collections.abc import Iterator

@@ -1,5 +1,7 @@
 """The Raft algorithm. PySyncObj keeps the terms and counts the votes, and a guard checks everything that reaches it.
 
+The *engine* is PySyncObj, which also keeps the role and the commit index. The rest of this folder is the guard.
+
 - core.py: the guard's entry point. Read this file first.
 - engine.py: the wrapper of PySyncObj
 - state.py, messages.py: the state that these files share, and Raft's messages

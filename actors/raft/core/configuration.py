@@ -83,7 +83,7 @@ class Configuration(Struct, frozen=True, omit_defaults=True, dict=True):
     """Which commands and fields are in use (storage/levels.py)."""
     recovered: bool = False
     """Whether `recover` has made this configuration (actors/raft/recovery.py). The next leader clears this with an
-    entry that begins a new *epoch*, in which the store uses no revision or lease id that the lost servers may have
+    entry that begins a new epoch, so that the store uses no revision or lease id that the lost servers may have
     used."""
     dispute: Dispute | None = None
     """The dispute that stands, if any. It is kept here so that it survives restarts and elections, and reaches new

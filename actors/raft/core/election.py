@@ -1,17 +1,17 @@
 """Runs elections (Raft §5.2), and decides which votes are granted and which are counted.
 
-The *engine*, PySyncObj, grants and counts the votes of the real election. This module adds the timer, and two things
-from the Raft thesis: the pre-vote (§9.6, rule 1) and leader stickiness (§4.2.3, rule 2).
+The engine grants and counts the votes of the real election. This module adds the timer, and two things from the Raft
+thesis: the pre-vote (§9.6, rule 1) and leader stickiness (§4.2.3, rule 2).
 
 1. Only a voter stands for election, and only after a majority has said in a pre-vote that it would vote for that voter.
    A pre-vote changes nothing on any server.
 2. While a server hears from a leader, it votes for nobody else, unless that leader has asked for the election in a
    transfer. A refused request does not change the term either, so a server that was cut off cannot depose the leader
    when it returns.
-3. Whether a vote is *granted* depends on the log and on stickiness, but never on the configuration. Otherwise, a voter
-   that has not yet seen the entry which added the candidate could deadlock the cluster (thesis §4.1). Votes are
-   *counted* by the candidate's own latest configuration, and each voter counts once per term.
-4. A refused connection is evidence that the leader's *process* is dead. A server with that evidence stands for election
+3. Whether a vote is granted depends on the log and on stickiness, but never on the configuration. Otherwise, a voter
+   that has not yet seen the entry which added the candidate could deadlock the cluster (thesis §4.1). Votes are counted
+   by the candidate's own latest configuration, and each voter counts once per term.
+4. A refused connection is evidence that the leader's process is dead. A server with that evidence stands for election
    without waiting for the timeout, and votes for others at once. All other servers wait for the timeout. So one bad
    link cannot depose a leader, but a killed leader is replaced in a fraction of the timeout.
 5. If two servers ask for pre-votes at the same time, one gives way, because two candidates might split the vote. The

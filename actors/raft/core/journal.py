@@ -1,19 +1,18 @@
 """Holds the log in memory, and tracks which part of it is not on disk yet.
 
 The journal turns all changes into numbered writes, which the Raft actor sends to raft.db, and records how far the log
-is durable. The *engine*, PySyncObj, would sync nothing (docs/internals/raft.md, row 22), so it gets this ``Journal`` in
-place of its own. That is why some methods have PySyncObj's names. The *guard* is the rest of this folder.
+is durable. The engine would sync nothing (docs/internals/raft.md, row 22), so it gets this ``Journal`` instead of its
+own. That is why some methods have PySyncObj's names.
 
-1. ``_log[0]`` is the *anchor*, which is the last entry that has been dropped. Only its index and term are known. The
-   anchor of a fresh log is (1, 0) on every server, so the logs of a new cluster match from the start.
+1. ``_log[0]`` is the anchor. Only its index and term are known. The anchor of a fresh log is (1, 0) on every server, so
+   the logs of a new cluster match from the start.
 2. A write holds everything that has changed since the previous write, so the writes in their order rebuild the log.
 3. ``durable_index`` never exceeds what a finished write holds, and a truncation lowers it at once.
 4. The engine addresses entries by their position after the anchor. All other code uses Raft's indexes.
 
-An entry is a tuple (bytes, index, term). The *hard state* is the term and the vote. Each change updates the log in
-memory, and is noted in `_unsaved`. `take_write` turns those notes into a `RaftWrite` with the next sequence number, and
-`written` reports that it is on disk. A leader's snapshot arrives in chunks, which are *staged*: they are written to
-disk, but count only once the whole snapshot is installed.
+An entry is a tuple (bytes, index, term). Each change updates the log in memory, and is noted in `_unsaved`.
+`take_write` turns those notes into a `RaftWrite` with the next sequence number, and `written` reports that it is on
+disk. A leader's snapshot arrives in chunks, which are staged until the whole snapshot is installed.
 """
 
 import zlib

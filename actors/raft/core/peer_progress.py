@@ -1,4 +1,4 @@
-"""What a leader knows of each of its peers. leader.py keeps these records, and starts them anew in each term."""
+"""What a leader knows of each of its peers. leader.py keeps this, and starts anew in each term."""
 
 from collections import deque
 from collections.abc import Callable, Mapping

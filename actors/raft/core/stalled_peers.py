@@ -3,11 +3,11 @@
 Such a peer does not help to commit anything, so it counts as failed, like a silent peer. The leader judges a peer only
 by its acknowledgements. That needs no report from the peer, so it works with every release.
 
-1. A peer is *stalled* if it lacks a committed entry, and has stored nothing for ``STUCK_TIMEOUTS`` election timeouts. A
-   peer that stores too slowly is stalled once it is ``BEHIND_S`` behind.
+1. A peer counts as stalled if it lacks a committed entry, and has stored nothing for ``STUCK_TIMEOUTS`` election
+   timeouts. A peer that stores too slowly is stalled once it is ``BEHIND_S`` behind.
 2. Time counts only while a majority is storing entries. So if all disks stall together, no peer is blamed.
 3. An idle cluster does not show whether the other disks work. So before the leader blames a peer there, it appends an
-   empty entry as a *probe*, and waits for its commit.
+   empty entry as a probe, and waits for its commit.
 4. Each chunk of a snapshot counts as progress, and may take ``CHUNK_S``. But a peer may need the snapshot only because
    its disk hung while the log moved on. So the first chunk gets that time only if the peer has been away, or has stored
    no entry under this leader.

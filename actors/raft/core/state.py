@@ -2,9 +2,7 @@
 
 `Divergence` and `StoreQuarantine` are the two reasons for which a server doubts its own data: a leader contradicts its
 log, or its store differs from the majority's. `Freshness` gives the age of a stale read. `DurableOutbox` holds messages
-back until what they say is on disk. The *engine* is PySyncObj (engine.py), and the *journal* is the log in memory
-(journal.py). A *dispute* is a difference between the servers' stores that no majority could settle (lineage.py). The
-*driver* is the Raft actor, or the simulator in its place.
+back until what they say is on disk.
 """
 
 from collections import deque
@@ -147,7 +145,7 @@ class Freshness:
         self.fresh_at = max(self.fresh_at, at)
 
     def is_behind(self, now: float, commit: int, timing: RaftTiming) -> bool:
-        """Whether the server is *behind*: it has entries to apply, and its state is older than an election timeout.
+        """Whether the server is behind: it has entries to apply, and its state is older than an election timeout.
 
         As a leader it would keep calls waiting for longer than another election takes. So nobody hands the lead to such
         a server, it passes on a lead that it wins, and background work waits if no other voter could take over.
@@ -170,10 +168,10 @@ PROMISES_MAX = 10_000
 class DurableOutbox:
     """Outgoing messages, each held until the state that it depends on is durable.
 
-    A *promise* is a vote, a vote request, an acknowledgement or the report of an installed snapshot. It leaves only
-    after the write that makes it true. Other messages, such as entries and heartbeats, leave at once, provided that
-    their term is on disk. Otherwise a leader could forget its term in a crash, and lead that term again with other
-    entries. Promises keep their order, and so do the other messages.
+    Votes, vote requests, acknowledgements and the reports of installed snapshots are promises. Each leaves only after
+    the write that makes it true. Other messages, such as entries and heartbeats, leave at once, provided that their
+    term is on disk. Otherwise a leader could forget its term in a crash, and lead that term again with other entries.
+    Promises keep their order, and so do the other messages.
     """
 
     def __init__(self, journal: Journal) -> None:
@@ -251,7 +249,8 @@ class RaftState:
     verified_index: int = 0
     """As follower: up to here our log is known to equal the log of this term's leader; 0 in a new term."""
     loads_until: int = 0
-    """After a start or a leader's snapshot, this server is *loading* until it has applied this index. 0 otherwise."""
+    """After a start or a leader's snapshot, this server is loading its state until it has applied this index. 0
+    otherwise."""
     commit_stalled_s: int = 0
     """How long the leader's entries have waited with none committed, as of its last heartbeat."""
     unfit_peers: tuple[str, ...] = ()

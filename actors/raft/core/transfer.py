@@ -8,7 +8,7 @@ the target's process is gone. PySyncObj's own transfer is not used, because it r
 
 If a leader were still loading its state, every call would have to wait. So only a stopping leader hands over to a
 loading server, and a loading server that wins an election passes the leadership on. The same goes for a server that is
-*behind*, which means that it applies entries more than an election timeout late, as a slow server does after an import.
+behind with applying entries, as a slow server is after an import.
 
 There are three ways to hand over. `begin` starts the orderly transfer above, and `pass_on` calls it for a leader that
 is loading or behind. `ask_successor` waits for nothing, and is for a leader that has to step down at once.

@@ -4,9 +4,9 @@ The decision goes by a majority of the voters, not by the server with the least 
 have room for 10, 200 and 300 MiB, the cluster has room for 200 MiB. This module does no I/O. guard.py measures the
 memory, and passes in each server's figures as a `Usage`.
 
-A server's *limit* is the memory of its container or machine. Two figures say how near the server is to that limit. The
-*budget* is computed: it is what the data may take by rule 2. The *margin* is measured: it is the memory that is still
-free, apart from a small reserve. The *room* is how much more the data may take by both.
+Two figures say how near a server is to the memory limit of its container or machine. The *budget* is computed: it is
+what the data may take by rule 2. The *margin* is measured: it is the memory that is still free, apart from a small
+reserve. The *room* is how much more the data may take by both.
 
 1. The store counts the memory of its data (storage/usage/growth.py). The count follows writes and deletes at once.
 2. A server's budget is what is left of its limit after other processes, the server itself, and its working memory
@@ -19,9 +19,9 @@ free, apart from a small reserve. The *room* is how much more the data may take 
 7. Writes that add nothing take memory too, until snapshots and backups have let go of the old values. So writes are
    slowed while the margin is small.
 
-A store without room is *over*, which raises an alarm. It is then also *full*, which means that it refuses growth,
-unless it is exempt and still has a margin. A full store has an *overdraft*, a small allowance for the writes of running
-jobs and for keys with a lease, so that work which is under way can finish.
+A store without room is *over*, which raises an alarm. It then also counts as full and refuses growth, unless it is
+exempt and still has a margin. A full store has an *overdraft*, a small allowance for the writes of running jobs and for
+keys with a lease, so that work which is under way can finish.
 """
 
 from collections.abc import Collection

@@ -15,9 +15,7 @@ has enough. Rules:
 5. A leader's whole window can arrive in one turn, before any measurement. So each measurement also says how many bytes
    there is room for, and the follower drops further appends until it has measured again at the end of that turn.
 
-This file has rules 1 and 2. The Raft actor measures the memory, and calls `must_pause` only while it is short. The
-leader's *window* is the entries that it may send to a follower before they are acknowledged, and a *probe* is an append
-without entries. A *turn* is one batch of messages that the actor handles.
+This file has rules 1 and 2. The Raft actor measures the memory, and calls `must_pause` only while it is short.
 """
 
 from actors.raft.core.state import RaftState

@@ -2,20 +2,18 @@
 
 The store's budget (budget.py) goes by the room that a majority has, so it slows nothing when only one server runs out
 of memory. That server has to help itself: it makes its snapshots sooner and faster (actors/raft/snapshot_tasks.py). As
-a follower it *pauses*, which means that it takes no new entries (flow_control.py), and as a leader it holds large
-writes back as a last resort (actors/raft/proposals.py).
+a follower it takes no new entries (flow_control.py), and as a leader it holds large writes back as a last resort
+(actors/raft/proposals.py).
 
 The thresholds are shares of what the other processes leave of the limit (`_left`). Shares of the whole limit would
 delay writes for good beside a large application. For example, under a limit of 2 GiB with an application of 1,860 MiB,
 a server acts as if it were alone under a limit of 188 MiB.
 
-The *reserve* is memory that always stays free for requests, and the *margin* is the free memory above the reserve. As
-the margin shrinks, a server goes through three phases:
+A reserve always stays free for requests, and does not count towards the margin. As the margin shrinks, a server goes
+through three phases:
 
-1. While the margin is above `SHORT_SHARE`, the excess is *spare*. The less is spare, the more often the server
-   measures.
-2. Below that share, the server is *short*. It hurries its snapshots, may pause, and *trims* its heap, which returns
-   freed memory to the kernel.
+1. While the margin is above `SHORT_SHARE`, the server only measures. The smaller the excess, the more often it does so.
+2. Below that share, the server is *short*. It hurries its snapshots, may pause, and returns freed memory to the kernel.
 3. Without any margin, a leader that is making a snapshot also holds large writes back.
 
 The Raft actor calls `look` once the time `look_at` has come, and passes the limits below to the parts that obey them.

@@ -1,9 +1,9 @@
 """Says which instances of replicated classes fill the store, for `sizes --instances` and the status page.
 
-A *survey* goes through a range of keys and adds up the size of each instance (storage/usage/instance_sizes.py). Readers
-differ in their rights and in the instances that they look at, so each *question* has a survey of its own. A survey runs
-only when somebody asks, in short steps between the server's other work. Its result is kept, and also answers the same
-question for a while afterwards.
+The sizes come from a survey of a range of keys (storage/usage/instance_sizes.py). Readers differ in their rights and in
+the instances that they look at, so each question has a survey of its own. A survey runs only when somebody asks, in
+short steps between the server's other work. Its result is kept, and also answers the same question for a while
+afterwards.
 """
 
 import asyncio

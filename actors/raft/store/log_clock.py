@@ -33,7 +33,7 @@ class LogClock:
     time has really passed since the entry was made. The follower stops counting when that entry's commit or the next
     entry is overdue, because the leader may then be unable to commit.
 
-    In this class, a *deadline* is the end of a lease or a claim. Each entry also carries the time of day, which comes
+    The deadlines in this class are those of leases and claims. Each entry also carries the time of day, which comes
     from `wall_clock` and has no bearing on the log's time.
     """
 

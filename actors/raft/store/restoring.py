@@ -1,9 +1,8 @@
 """Keeps clients away from the state until the founders have finished their restore (actors/edge/backups/founding.py).
 
-The *founders* are the first servers of a new cluster. If their backup target has a backup, their leader restores it in
-*steps*, which are entries that each carry a part of it. Every port reads and writes through the Raft actor, so clients
-have to be refused only here. The steps bypass the gateway, because the gateway would forward a deposed leader's steps
-to a cluster that is already serving.
+If the founders' backup target has a backup, their leader restores it in steps, whose entries each carry a part of it.
+Every port reads and writes through the Raft actor, so clients have to be refused only here. The steps bypass the
+gateway, because the gateway would forward a deposed leader's steps to a cluster that is already serving.
 """
 
 from collections.abc import Callable

@@ -1,28 +1,26 @@
 """Decides when a leader proposes entries of its own: for deadlines, and for the steps of the store's background work.
 
 1. A deadline gets its entry at once, whatever work is under way. So a lock ends on time during an index build.
-2. Only one step is in flight, and the kinds of work take turns.
+2. Only one step is in flight, and the kinds of work alternate.
 3. The next step also waits for the followers that clients depend on, so that no call waits behind a pile of steps. A
    voter without clients may fall behind. If it won an election, it would pass the lead on to a voter that is not
-   behind, so the steps wait until there is at least one such voter, a *successor*.
+   behind, so the steps wait until there is at least one such voter.
 4. Each request of a client lengthens the pause after a step. Without clients there is no pause.
 5. The wait for followers and the pause are both limited, so the work finishes under any load.
 
 The store knows what is left to do, and a leader's log loses no entry during its term. So a lost step needs no retry:
 the next leader applies the log that it has inherited, and continues from there.
 
-A *deadline* is the end of a lease or a claim, which goes by the log's time (log_clock.py), or the expiry of a key,
-which goes by the wall time (wall_clock.py). The store reads no clock, so it notices a deadline only when an entry
-brings a later time. A *step* is an entry that makes every server do a piece of a long job, such as an index build, a
-large delete or a mass expiry. `applier.backlog` lists the kinds of work that have steps left.
+Leases and claims end by the log's time (log_clock.py), and keys expire by the wall time (wall_clock.py). The store
+reads no clock, so it notices a deadline only when an entry brings a later time. `applier.backlog` lists the kinds of
+work that have steps left.
 
 For example, a step takes 10 ms and one command arrives meanwhile. The leader then waits until the followers have
 applied the step, and pauses for about 10 ms more.
 
 `leader.step` is the last step: its index, when this leader finished applying it (`applied_at`), and how long that took
 (`took_s`). `leader.progress` has what each follower last reported, such as its applied index. A follower *lags* if it
-has not applied the latest steps. It is *behind*, which is worse, if it has entries to apply and its state is older than
-an election timeout.
+has not applied the latest steps. To be behind (core/state.py) is worse.
 """
 
 from collections import deque

@@ -1,15 +1,14 @@
 """Says which tables fill the store, for `sizes`, the metrics, `health` and the log.
 
-All of these share the latest *survey* of this server's store, which estimates the tables' sizes from samples
-(storage/usage/sizes.py). A survey runs in short steps, and only when somebody asks for it or the store is nearly full.
+All of these share the latest survey of this server's store (storage/usage/sizes.py). A survey runs in short steps, and
+only when somebody asks for it or the store is nearly full.
 
 With --quota, a size is the uncompressed bytes that count towards the quota (`charged_bytes`). Otherwise it is the
-memory that counts towards the *budget*, which is how much memory the data may take. A store has an *alarm* while it has
-reached its quota or its budget.
+memory that counts towards the budget.
 
 A "table" here is one field of a class, summed over all instances. The plain fields of a class together count as one
-table of the kind "fields". Keys outside of replicated classes are grouped by their first *segment*, the part before a
-slash, and such a group has the kind "keys". `prefixes` are the beginnings of the keys that a reader may see.
+table of the kind "fields". Keys outside of replicated classes are grouped by the part before their first slash, and
+such a group has the kind "keys". `prefixes` are the beginnings of the keys that a reader may see.
 """
 
 import asyncio

@@ -1,10 +1,10 @@
 """Has the leader give the unique indexes of a class to the instances that lack them.
 
-A *rule* is the definition of a unique index, stored once for a whole class. Each instance of the class needs its own
-copy of the definition, and `spreading_step` returns the commands that write the missing copies. Without this file, an
-instance to which nobody writes would have no index, and `health` could not name its duplicates.
+The rule for a unique index is stored once for a whole class. Each instance of the class needs its own copy of the
+definition, and `spreading_step` returns the commands that write the missing copies. Without this file, an instance to
+which nobody writes would have no index, and `health` could not name its duplicates.
 
-The leader makes a *pass* through all instances when it takes over, and again after a new rule or a restore. A pass goes
+The leader makes a pass through all instances when it takes over, and again after a new rule or a restore. A pass goes
 in small steps, so that it does not hold up clients. Nobody waits for the results of its commands, which a full store
 may refuse. Instead, the leader makes another pass after a pause, until a pass finds nothing to do.
 """

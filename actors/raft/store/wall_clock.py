@@ -6,18 +6,18 @@ with the cluster's time, in order to warn the operator of a clock that is wrong.
 
 1. Each entry of commands carries the cluster's time (actors/raft/core/clocks.py). While the leader is in doubt
    about that time, commands wait. Reads wait too if the store has deadlines.
-2. When a key's *deadline* is due, the leader appends an entry for it (scheduler.py). Until then it needs no entry.
+2. When a key's deadline is due, the leader appends an entry for it (scheduler.py). Until then it needs no entry.
 3. A linearizable read must not show a key that was due when the read arrived, although the entry of rule 2 may not
    exist yet. The leader knows only the deadlines that it has applied. So the read first waits until the leader has
    applied its index. If a key was due, the read then also waits until the entry of rule 2 is applied.
 4. The wall time of a sealed cluster stands still, so that its state stays equal to its final backup.
 
-`core.clocks` (actors/raft/core/clocks.py) works out the *cluster's time* from the voters' clocks. A follower only knows
-what the last heartbeat has *told* it. A new leader's time is *hearsay* while it still rests on such a heartbeat, which
-may have been late by any amount. A leader is *in doubt*, or not *sure*, if its clock has jumped or disagrees with that
-hearsay, until a quorum has told it their clocks. The clocks are *split* if no majority of them agrees.
+`core.clocks` (actors/raft/core/clocks.py) works out the cluster's time from the voters' clocks. A follower only knows
+what the last heartbeat has told it. A new leader's time is *hearsay* while it still rests on such a heartbeat, which
+may have been late by any amount. That file also says when a leader is in doubt. The clocks count as split if no
+majority of them agrees.
 
-In `_lead_s` and `lead_ms`, a *lead* is how far this server's clock is ahead. It has nothing to do with the leader.
+`_lead_s` and `lead_ms` say how far this server's clock is ahead, and have nothing to do with the leader.
 """
 
 from collections.abc import Callable

@@ -304,7 +304,7 @@ groups:
           summary: The clock of {{ $labels.instance }} differs from the cluster's time
           description: >-
             Synchronize the clocks with NTP, because rows expire at the wrong time if a majority is wrong.
-            See docs/applications/classes.md#which-time-counts.
+            See docs/reference/classes.md#which-time-counts.
 
       - alert: QuorateCertificateExpiring
         expr: quorate_tls_expiry_timestamp_seconds - time() < 14 * 86400

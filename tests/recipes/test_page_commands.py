@@ -213,7 +213,7 @@ def test_three_hosts_with_the_variables_for_hosted(cluster, tmp_path):
 def test_the_fixture_and_the_check_of_a_state_machine(terminal):
     """The page's files, and a test of the reader's own that uses the fixture."""
     for heading in ("Write a state machine", "Check a state machine"):
-        program = blocks("docs/applications/store.md", heading)[0].text
+        program = blocks("docs/applications/state-machines.md", heading)[0].text
         (terminal.folder / program.split()[1]).write_text(program)
     (terminal.folder / "conftest.py").write_text(blocks("docs/applications/testing.md", "Real servers")[0].text)
     own = "def test_kv(kv):\n    kv.put('a', 'b')\n    assert kv.get('a').value == b'b'\n"

@@ -84,13 +84,13 @@ def test_a_row_is_read_and_corrected_by_its_usual_key(play, client, kind, key, t
 
 def test_the_manuals_commands_correct_row_7(play, client):
     page = {"__name__": __name__}
-    exec(programs("docs/applications/change-a-class.md#Change many rows")[0].partition("shop = Shop")[0], page)
+    exec(programs("docs/applications/many-rows.md#Change many rows")[0].partition("shop = Shop")[0], page)
     shop = page["Shop"].on(client)
     shop.add(range(5, 9))
     client.kv.put("replicated/~shape.shop", to_json([{"by": "Shop", "shape": schema_of(page["Shop"]).shape()}]))
     outputs = [
         play.text(*shlex.split(line)[1:])
-        for line in commands("docs/applications/change-a-class.md#Look at one row, and correct it")
+        for line in commands("docs/applications/many-rows.md#Look at one row, and correct it")
     ]
     assert (outputs[0], run_query(shop, lambda shop: shop.items[7].cents)) == ('{"cents":7}', 1990)
 

@@ -17,7 +17,8 @@ from tests.ports import free_ports
 from tests.support.pages import CHANGELOG, PAGES, README, one_with, programs
 from tests.support.releases import VERSIONS
 from tests.unit.project.running import said
-from tests.unit.project.sources import ROOT, name
+from tests.unit.project.sources import ROOT, name, sources
+from tests.unit.project.sources import text as source_text
 from transport.keys import generate
 
 REFERENCES = {path for path, text in PAGES.items() if "<!-- made by make reference -->" in text}
@@ -128,8 +129,21 @@ def test_a_link_leads_somewhere(page: Path) -> None:
         target = page.parent / file if file else page
         assert target.exists(), link
         if heading:
-            headings = re.findall(r"^#+ (.+)$", target.read_text("utf-8"), re.MULTILINE)
-            assert heading in [re.sub(r"[^\w\- ]", "", one).lower().replace(" ", "-") for one in headings], link
+            assert heading in anchors_of(target), link
+
+
+def anchors_of(page: Path) -> list[str]:
+    headings = re.findall(r"^#+ (.+)$", page.read_text("utf-8"), re.MULTILINE)
+    return [re.sub(r"[^\w\- ]", "", one).lower().replace(" ", "-") for one in headings]
+
+
+def test_a_section_that_a_message_names_is_there() -> None:
+    """Errors and warnings send their reader to the manual."""
+    link = re.compile(r"\b((?:start|applications|operations|reference|internals)/[\w-]+\.md)#([\w-]+)")
+    named = {found for path in sources() for found in link.findall(source_text(path))}
+
+    assert named
+    assert {(page, anchor) for page, anchor in named if anchor not in anchors_of(ROOT / "docs" / page)} == set()
 
 
 def test_the_readme_leads_to_every_page() -> None:
@@ -192,8 +206,8 @@ def test_the_names_that_pages_import_from_quorate_are_there(tmp_path: Path) -> N
 @pytest.mark.slow
 def test_the_program_with_a_server_inside_finds_its_state_again(tmp_path: Path) -> None:
     """It is whole, and it finds its state again."""
-    program = one_with("docs/applications/store.md", "visitors-data")
-    large = one_with("docs/applications/store.md", "@frozen_view")
+    program = one_with("docs/applications/state-machines.md", "visitors-data")
+    large = one_with("docs/applications/state-machines.md", "@frozen_view")
     program = program.replace("7976", str(free_ports(1)))
 
     assert said(program, tmp_path) == "b'you are number 1'\nb'ann'\n"

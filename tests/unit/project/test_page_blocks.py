@@ -185,11 +185,6 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
     "docs/applications/store.md": {
         "A blocking client": [PROGRAMS + "test_the_script_works_although_one_server_is_missing"],
         "Transactions and watches": [PROGRAMS + "test_the_transaction_commits_and_the_watch_sees_its_change"],
-        "Write a state machine": [
-            "unit/project/test_docs.py::test_the_program_with_a_server_inside_finds_its_state_again"
-        ],
-        "Check a state machine": [COMMANDS + "test_the_fixture_and_the_check_of_a_state_machine"],
-        "Large states": ["unit/project/test_docs.py::test_the_program_with_a_server_inside_finds_its_state_again"],
         "Events and queries": [EVENTS],
         "Run a command on an event": [EVENTS],
     },
@@ -221,10 +216,6 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Without the middleware": ["unit/quorate/test_web.py::test_the_manuals_bookmark_travels_in_a_header"],
     },
     "docs/applications/change-a-class.md": {
-        "Look at one row, and correct it": ["unit/commands/test_kv_rows.py::test_the_manuals_commands_correct_row_7"],
-        "Ask or repair from Python": [INDEXES],
-        "Change many rows": [MANY_ROWS],
-        "Purge, move or rewrite": [MANY_ROWS],
         "Catch it in a test": [VERSIONS],
         "Rename a table": [VERSIONS],
         "Rename a field of a row": [VERSIONS],
@@ -233,20 +224,7 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "End a field": [VERSIONS],
     },
     "docs/applications/classes.md": {
-        "Let rows expire": [EXPIRY + "test_the_manuals_login_lasts_an_hour_from_its_renewal"],
-        "Counters": [EXPIRY + "test_the_manuals_budget_is_never_overdrawn"],
-        "A rate limit": [EXPIRY + "test_the_manuals_rate_limit_begins_anew_after_its_minute"],
-        "An idempotency key": [EXPIRY + "test_the_manuals_idempotency_key_pays_once_a_day"],
-        "Instances": ["unit/quorate/replicated/test_instances.py::test_the_manuals_room_moves_a_message"],
         "Replicated classes": [REPLICATED],
-        "Captured data": ["unit/quorate/replicated/test_captured.py::test_the_example_in_the_manual"],
-        "A transaction that runs once": [
-            "unit/quorate/replicated/test_transaction_block.py::test_the_example_in_the_manual"
-        ],
-        "Behind another project's storage interface": [
-            "unit/quorate/replicated/test_transaction_block.py::test_the_manuals_storage_writes_only_if_its_lock_ends_well"
-        ],
-        "Savepoints": ["unit/quorate/replicated/test_savepoints.py::test_the_example_in_the_manual"],
     },
     "docs/applications/tenants.md": {
         "Tenants": [TENANTS],
@@ -284,16 +262,52 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
     },
     "docs/applications/jobs.md": {
         "Background jobs": ["unit/quorate/replicated/workers/test_consumers.py::test_the_manuals_job_service_retries"],
+    },
+    "docs/applications/counters.md": {
+        "Let rows expire": [EXPIRY + "test_the_manuals_login_lasts_an_hour_from_its_renewal"],
+        "Counters": [EXPIRY + "test_the_manuals_budget_is_never_overdrawn"],
+        "A rate limit": [EXPIRY + "test_the_manuals_rate_limit_begins_anew_after_its_minute"],
+        "An idempotency key": [EXPIRY + "test_the_manuals_idempotency_key_pays_once_a_day"],
+    },
+    "docs/applications/transactions.md": {
+        "Several instances": ["unit/quorate/replicated/test_instances.py::test_the_manuals_room_moves_a_message"],
+        "Savepoints": ["unit/quorate/replicated/test_savepoints.py::test_the_example_in_the_manual"],
+        "A transaction that runs once": [
+            "unit/quorate/replicated/test_transaction_block.py::test_the_example_in_the_manual"
+        ],
+        "Behind another project's storage interface": [
+            "unit/quorate/replicated/test_transaction_block.py::test_the_manuals_storage_writes_only_if_its_lock_ends_well"
+        ],
+    },
+    "docs/reference/classes.md": {
+        "Captured data": ["unit/quorate/replicated/test_captured.py::test_the_example_in_the_manual"],
+    },
+    "docs/applications/schedules.md": {
         "Run a job later": [
             "unit/quorate/replicated/workers/test_consumers.py::test_the_manuals_timer_frees_unpaid_seats"
         ],
         "Run a job every day": [SCHEDULES],
-        "Feed another system": [
-            "unit/quorate/replicated/workers/test_feed_page.py::test_the_warehouse_gets_each_sale_once"
-        ],
         "Put the due time into the item": [
             "unit/quorate/replicated/workers/test_named_schedules.py::test_the_manuals_invoices_go_by_their_zone"
         ],
+    },
+    "docs/applications/feed.md": {
+        "Feed another system": [
+            "unit/quorate/replicated/workers/test_feed_page.py::test_the_warehouse_gets_each_sale_once"
+        ],
+    },
+    "docs/applications/many-rows.md": {
+        "Change many rows": [MANY_ROWS],
+        "Purge, move or rewrite": [MANY_ROWS],
+        "Ask or repair from Python": [INDEXES],
+        "Look at one row, and correct it": ["unit/commands/test_kv_rows.py::test_the_manuals_commands_correct_row_7"],
+    },
+    "docs/applications/state-machines.md": {
+        "Write a state machine": [
+            "unit/project/test_docs.py::test_the_program_with_a_server_inside_finds_its_state_again"
+        ],
+        "Check a state machine": [COMMANDS + "test_the_fixture_and_the_check_of_a_state_machine"],
+        "Large states": ["unit/project/test_docs.py::test_the_program_with_a_server_inside_finds_its_state_again"],
     },
     "docs/reference/config.md": {"Configuration": [COMMANDS + "test_the_example_of_a_configuration_file"]},
     "docs/reference/http.md": {"`POST /v1/txn`": [COMMANDS + "test_the_example_of_a_transaction"]},

@@ -324,7 +324,7 @@ def of_manual(heading: str, name: str, client: MemoryClient) -> Any:
     page: dict[str, Any] = {"__name__": __name__}
     exec(
         "\n".join(
-            blocks("docs/applications/classes.md", one)[0].text for one in dict.fromkeys(["Let rows expire", heading])
+            blocks("docs/applications/counters.md", one)[0].text for one in dict.fromkeys(["Let rows expire", heading])
         ),
         page,
     )

@@ -674,7 +674,7 @@ def test_the_manuals_site_works() -> None:
     assert (site.id_of("b"), site.id_of("c"), site.newest("red")) == (1, None, ["b", "a"])
     for other in (
         "docs/applications/indexes.md#Unique indexes",
-        "docs/applications/change-a-class.md#Ask or repair from Python",
+        "docs/applications/many-rows.md#Ask or repair from Python",
     ):
         exec("".join(programs(other)), page)
     assert (page["shared_emails"], site.newest("red"), site.newest("green")) == ([], [], ["b", "a"])

@@ -127,7 +127,7 @@ def test_a_moved_message_is_in_exactly_one_room(a: Room) -> None:
 def test_the_manuals_room_moves_a_message() -> None:
     """The room that refuses one names itself."""
     page: dict[str, Any] = {"__name__": __name__}
-    exec(blocks("docs/applications/classes.md", "Instances")[0].text, page)
+    exec(blocks("docs/applications/transactions.md", "Several instances")[0].text, page)
     room = page["Room"].in_memory()
     room.post(1, "hello")
     room.move(1, "b")

@@ -99,7 +99,7 @@ def test_the_manuals_shop_raises_prices_purges_and_moves(capsys):
     page = {"__name__": __name__}
     exec(
         compile(
-            "".join(programs("docs/applications/change-a-class.md#Change many rows")), "page", "exec", dont_inherit=True
+            "".join(programs("docs/applications/many-rows.md#Change many rows")), "page", "exec", dont_inherit=True
         ),
         page,
     )

@@ -311,15 +311,16 @@ def test_a_block_is_counted_under_the_name_of_its_function(quorate_servers, monk
 
 def test_the_example_in_the_manual():
     page = {"__name__": __name__}
-    for heading in "Replicated classes", "A transaction that runs once":
-        exec(blocks("docs/applications/classes.md", heading)[0].text, page)
+    exec(blocks("docs/applications/classes.md")[0].text, page)
+    exec(blocks("docs/applications/transactions.md", "A transaction that runs once")[0].text, page)
     assert page["desk"].count() == 2
 
 
 def test_the_manuals_storage_writes_only_if_its_lock_ends_well():
     page = {"__name__": __name__}
-    for heading in "Replicated classes", "A transaction that runs once", "Behind another project's storage interface":
-        exec(blocks("docs/applications/classes.md", heading)[0].text, page)
+    exec(blocks("docs/applications/classes.md")[0].text, page)
+    for block in blocks("docs/applications/transactions.md#A transaction that runs once"):
+        exec(block.text, page)
     storage = page["storage"]
     with suppress(KeyError), storage.acquire_lock():
         storage.write("notes.txt", page["BytesIO"](b"coffee"))

@@ -2,7 +2,6 @@
 
 import ast
 from dataclasses import dataclass, field
-from itertools import takewhile
 from uuid import UUID, uuid4
 
 import pytest
@@ -43,9 +42,7 @@ class TicketDesk(Replicated, name="desk"):
 def page_releases():
     """The program after each block of the page, which replaces the definitions of the same names.  Each is checked."""
     parts = {}
-    for block in takewhile(
-        lambda one: one.heading != "Change many rows", blocks("docs/applications/change-a-class.md")
-    ):
+    for block in blocks("docs/applications/change-a-class.md"):
         parts |= {getattr(node, "name", node): ast.unparse(node) for node in ast.parse(block.text).body}
         module = release({"Site(Replicated": "Site(Base"}, source="\n".join(parts.values()))
         module.test_shape()

@@ -523,7 +523,7 @@ def test_the_manuals_job_service_runs_as_a_program(quorate_servers, monkeypatch,
 
 def test_the_manuals_timer_frees_unpaid_seats(memory: MemoryClient) -> None:
     page: dict[str, Any] = {"__name__": __name__}
-    exec(blocks("docs/applications/jobs.md#Run a job later")[0].text, page)
+    exec(blocks("docs/applications/schedules.md#Run a job later")[0].text, page)
     holds, consumer = page["Holds"].on(memory), page["start"](memory)
     assert [holds.hold("A1"), holds.hold("A2")] == [True, True]
     holds.pay("A1")

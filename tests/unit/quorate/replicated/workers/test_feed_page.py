@@ -17,7 +17,7 @@ DAY = 86_400
 @pytest.fixture
 def page():
     page = {"__name__": __name__}
-    exec(blocks("docs/applications/jobs.md#Feed another system")[0].text, page)
+    exec(blocks("docs/applications/feed.md")[0].text, page)
     return page
 
 

@@ -66,7 +66,7 @@ def timetable(books, item=day_and_hour, cron=AT_3, **options):
 
 def test_the_manuals_invoices_go_by_their_zone(client):
     page, months = {"__name__": __name__}, []
-    exec(blocks("docs/applications/jobs.md#Run a job every day")[1].text, page)
+    exec(blocks("docs/applications/schedules.md#Run a job every day")[1].text, page)
     with consume(page["Billing"].on(client).months, months.append):
         with page["invoices"](client):
             client.drain(62 * DAY)

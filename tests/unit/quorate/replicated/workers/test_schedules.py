@@ -57,7 +57,7 @@ def timetable(kind=str, item="sales", **options):
 
 def test_the_manuals_nightly_report():
     page = {"__name__": __name__}
-    exec(blocks("docs/applications/jobs.md#Run a job every day")[0].text, page)
+    exec(blocks("docs/applications/schedules.md#Run a job every day")[0].text, page)
     with MemoryClient() as client:
         made = []
         page["start"](client, made.append)

@@ -281,12 +281,12 @@ def _child() -> None:
     modules = {base.__module__ for base in type(script.machine()).__mro__}
     dates: list[str] = []
 
-    def note_dates(frame: FrameType, event: str, function: Any) -> None:
+    def note_dates(stack_frame: FrameType, event: str, function: Any) -> None:
         """Python calls this for each call. Note if the class's module, or a base's, reads the clock of `datetime`."""
         if event == "c_call" and function.__name__ in ("now", "utcnow", "today"):
             owner = function.__self__
-            if isinstance(owner, type) and issubclass(owner, date) and frame.f_globals.get("__name__") in modules:
-                where = f"{frame.f_code.co_qualname}, line {frame.f_lineno},"
+            if isinstance(owner, type) and issubclass(owner, date) and stack_frame.f_globals.get("__name__") in modules:
+                where = f"{stack_frame.f_code.co_qualname}, line {stack_frame.f_lineno},"
                 dates.append(
                     f"{where} reads the clock with {function.__qualname__}, which differs between servers. Use "
                     "quorate.Timed instead"

@@ -58,7 +58,7 @@ class SavedStore(NamedTuple):
     """A store's data and time."""
 
     wall_ms: int
-    records: dict[bytes, bytes]
+    stored_values: dict[bytes, bytes]
     leases: list[_SavedLease]
 
 
@@ -160,17 +160,17 @@ class MemoryStore:
     def _postpone_claims(self, by_ms: int) -> None:
         """Move the deadlines of the running consumers' claims, so that a jump of the clock does not end them."""
         keys = self.store.keyspace
-        for key, record in self._held_claims():
-            keys.put(keys.revision + 1, key, value_of(record), deadline=deadline_of(record) + by_ms)
+        for key, stored in self._held_claims():
+            keys.put(keys.revision + 1, key, value_of(stored), deadline=deadline_of(stored) + by_ms)
 
     def _held_claims(self) -> list[tuple[bytes, bytes]]:
         """The keys and records of the claims of running consumers."""
         held = []
         for consumer, queue in self._consumed_queues():
             prefix = key_bytes(state_prefix(queue, "claimed"))
-            for key, record in self.store.keyspace.pairs(prefix_span(prefix)):
+            for key, stored in self.store.keyspace.pairs(prefix_span(prefix)):
                 if consumer.has_token(key_text(key.removeprefix(prefix)).partition("/")[0]):
-                    held.append((key, record))
+                    held.append((key, stored))
         return held
 
     def _consumed_queues(self) -> Iterator[tuple[Consumer, str]]:
@@ -236,17 +236,17 @@ class MemoryStore:
         with self.access() as store:
             granted = (lease for lease in store.keyspace.leases if lease.id not in self.held_leases)
             leases = [_SavedLease(lease.id, lease.ttl_ms, lease.ends_ms - store.time_ms) for lease in granted]
-            records = self._data()
-            for key, record in self._held_claims():
-                del records[key]
-                _save_as_ready(records, key, record)
-            return SavedStore(store.wall_ms, records, leases)
+            stored_values = self._data()
+            for key, stored in self._held_claims():
+                del stored_values[key]
+                _save_as_ready(stored_values, key, stored)
+            return SavedStore(store.wall_ms, stored_values, leases)
 
     def roll_back(self, saved: SavedStore) -> None:
         """Return to a saved state. We write the differences, so that running consumers and watches can follow."""
         with self.access() as store:
             keys, present = store.keyspace, self._data()
-            for key in sorted(present.keys() - saved.records.keys()):
+            for key in sorted(present.keys() - saved.stored_values.keys()):
                 keys.remove(keys.revision + 1, key)
             store.advance_wall(saved.wall_ms)  # Despite its name, this can set the clock back.
             for saved_lease in saved.leases:
@@ -255,17 +255,17 @@ class MemoryStore:
                 )
                 # We date the renewal back, so that the lease has as much time left as when it was saved.
                 keys.leases.renew(lease, store.time_ms + saved_lease.left_ms - saved_lease.ttl_ms)
-            for key, record in saved.records.items():
-                if key not in present or _content(present[key]) != _content(record):
-                    keys.put(keys.revision + 1, key, *_content(record))
+            for key, stored in saved.stored_values.items():
+                if key not in present or _content(present[key]) != _content(stored):
+                    keys.put(keys.revision + 1, key, *_content(stored))
 
     def _data(self) -> dict[bytes, bytes]:
         """The records of all keys, except those of the locks and leases that the program holds."""
         pairs = self.store.keyspace.pairs(ALL_KEYS)
-        return {key: record for key, record in pairs if lease_of(record) not in self.held_leases}
+        return {key: stored for key, stored in pairs if lease_of(stored) not in self.held_leases}
 
 
-def _save_as_ready(records: dict[bytes, bytes], claimed: bytes, record: bytes) -> None:
+def _save_as_ready(stored_values: dict[bytes, bytes], claimed: bytes, stored: bytes) -> None:
     """Put a claimed job back into its queue, among saved records. The caller has removed the claim from them.
 
     A job may have a *job key*, which allows only one waiting and one claimed job. A *locator* is the record that says
@@ -277,25 +277,27 @@ def _save_as_ready(records: dict[bytes, bytes], claimed: bytes, record: bytes) -
     """
     item, queue = claimed, queue_of(key_text(claimed))
     locator = key_bytes(locator_key_of(key_text(claimed)))
-    waiting, _, notes = Locator.decode(queue, value_of(records[locator])) if locator in records else Locator()
+    waiting, _, notes = (
+        Locator.decode(queue, value_of(stored_values[locator])) if locator in stored_values else Locator()
+    )
     if notes.is_cancelled and not waiting:
-        del records[locator]
+        del stored_values[locator]
         return
     if waiting:
         if not waiting.startswith(blocked_prefix(queue)):
             return
         item = key_bytes(waiting)
-        record = records.pop(item)
+        stored = stored_values.pop(item)
     # This cuts `~queue/`, the state and the token out of a claimed or blocked job's key, which leaves its ready key.
     ready = WAITING_KEY.sub(rb"\1\2", item, count=1)
-    records[ready] = with_deadline(record, 0)
-    if locator in records:
+    stored_values[ready] = with_deadline(stored, 0)
+    if locator in stored_values:
         # The locator now names only the ready job. A record is a head with the revision, followed by the value.
-        records[locator] = first_head(revision_of(record)) + (Locator(key_text(ready)).encode(queue) or b"")
+        stored_values[locator] = first_head(revision_of(stored)) + (Locator(key_text(ready)).encode(queue) or b"")
 
 
-def _content(record: bytes) -> tuple[bytes, int, int]:
-    return value_of(record), lease_of(record), deadline_of(record)
+def _content(stored: bytes) -> tuple[bytes, int, int]:
+    return value_of(stored), lease_of(stored), deadline_of(stored)
 
 
 def _real_ms() -> int:

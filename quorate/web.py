@@ -37,7 +37,7 @@ from typing import Any, Final
 from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 from zlib import crc32
 
-from quorate.bookmarks import BLOCK, BookmarkScope, RequestPosition, parse
+from quorate.bookmarks import BOOKMARK_SCOPE, BookmarkScope, RequestPosition, parse
 
 __all__ = ["ASGIBookmarks", "WSGIBookmarks"]
 
@@ -145,8 +145,8 @@ def _is_for_shared_caches(headers: Iterable[tuple[str, str]]) -> bool:
 
 def _is_covered() -> bool:
     """Whether an outer instance of this middleware already handles the request, and has taken its cookies."""
-    block = BLOCK.get()
-    return bool(block and block.is_open and isinstance(block.position, RequestPosition))
+    bookmark_scope = BOOKMARK_SCOPE.get()
+    return bool(bookmark_scope and bookmark_scope.is_open and isinstance(bookmark_scope.position, RequestPosition))
 
 
 def _without_own_cookies(header: str) -> str:
@@ -171,17 +171,17 @@ class WSGIBookmarks:
         visit = _Visit(header, environ.get("REQUEST_METHOD", ""))
         if others := _without_own_cookies(header):
             environ["HTTP_COOKIE"] = others
-        block = BookmarkScope(visit.position)
+        bookmark_scope = BookmarkScope(visit.position)
         # A websocket lives inside this call, and never learns of the visitor's later cookies.
-        block.is_open = "websocket" not in environ.get("HTTP_UPGRADE", "").lower()
-        response = _Response(visit, block, start_response)
+        bookmark_scope.is_open = "websocket" not in environ.get("HTTP_UPGRADE", "").lower()
+        response = _Response(visit, bookmark_scope, start_response)
         try:
             body = self._app(environ, response.start)
             if not response.has_started:
                 # The application is a generator. We run it up to its first chunk now, while the block is open.
                 body = _BegunBody(body)
         finally:
-            block.end()
+            bookmark_scope.end()
         response.send_headers()
         return body
 
@@ -196,8 +196,8 @@ class _Response:
     _is_sent = False
     """Whether it is too late to add cookies. From then on, `start` passes its calls on to the server."""
 
-    def __init__(self, visit: _Visit, block: BookmarkScope, start_response: StartResponse) -> None:
-        self._visit, self._block, self._start_response = visit, block, start_response
+    def __init__(self, visit: _Visit, bookmark_scope: BookmarkScope, start_response: StartResponse) -> None:
+        self._visit, self._bookmark_scope, self._start_response = visit, bookmark_scope, start_response
 
     def start(self, status: str, headers: list[tuple[str, str]], exc_info: Any = None) -> Callable[[bytes], object]:
         self.has_started, self._status, self._headers = True, status, headers
@@ -212,7 +212,7 @@ class _Response:
     def send_headers(self) -> None:
         if self.has_started and not self._is_sent:
             # The cookies cannot record any later call, so the block's further queries are ordinary ones.
-            self._block.is_open = False
+            self._bookmark_scope.is_open = False
             cookies = [("Set-Cookie", cookie) for cookie in self._visit.cookies(self._headers)]
             self._write = self._start_response(self._status, [*self._headers, *cookies])
         self._is_sent = True
@@ -252,7 +252,7 @@ class ASGIBookmarks:
 
         async def send_with_cookies(message: MutableMapping[str, Any]) -> None:
             if message["type"] == "http.response.start":
-                block.is_open = False  # The cookies cannot record any later call.
+                bookmark_scope.is_open = False  # The cookies cannot record any later call.
                 headers = [*message.get("headers", ())]
                 texts = ((name.decode("latin-1"), value.decode("latin-1")) for name, value in headers)
                 cookies = [(b"set-cookie", cookie.encode()) for cookie in visit.cookies(texts)]
@@ -267,9 +267,9 @@ class ASGIBookmarks:
             if others:
                 scope["headers"].append((b"cookie", others.encode("latin-1")))
         visit = _Visit(header, scope.get("method", "GET"))
-        block = BookmarkScope(visit.position)
-        block.is_open = scope["type"] == "http"  # A websocket never learns of the visitor's later cookies.
+        bookmark_scope = BookmarkScope(visit.position)
+        bookmark_scope.is_open = scope["type"] == "http"  # A websocket never learns of the visitor's later cookies.
         try:
             await self._app(scope, receive, send_with_cookies)
         finally:
-            block.end()
+            bookmark_scope.end()

@@ -356,7 +356,7 @@ class ShapeReader:
         required = {*record.required, *tags}
         fields = []
         for number, field in enumerate(record.positions or record.fields):
-            place = record.place_of(field)
+            place = record.key_of(field)
             kind = self._type(record.fields[place], field, is_lax=is_lax)
             default = msgspec.NODEFAULT if place in required else None
             # A stored name need not be an identifier, so the Struct's own names are just numbers.

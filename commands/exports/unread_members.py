@@ -105,7 +105,7 @@ class _Option(NamedTuple):
     def named_parts(self, form: type) -> dict[str, tuple[str | None, Type]]:
         """The place and type at each name of an object, or at each position of an array. A tuple has no places."""
         if (record := self.record) and (record.positions is None) == (form is dict):
-            steps = {record.place_of(name): name for name in record.positions or record.fields}
+            steps = {record.key_of(name): name for name in record.positions or record.fields}
             return {step: (name, record.fields[step]) for step, name in steps.items()}
         if self.declared.kind == "tuple" and form is list:
             return {str(at): (None, part) for at, part in enumerate(self.declared.of)}

@@ -13,8 +13,8 @@ A version's `shape` is the stored names and types of its fields, and its `facts`
 their enums. A default that differs each time, such as the present time, is recorded as COMPUTED. A *record* is a
 structured value, such as the dataclass of a table's rows.
 
-A `Place` is a field of the class or of a record, as one version sees it. `paired_places` yields each field as it was
-`before` and `after`. A place has these attributes:
+A `ShapeField` is a field of the class or of a record, as one version sees it. `paired_fields` yields each field as it
+was `before` and `after`. It has these attributes:
 
 - `path`, such as "users.age", names it in messages, and `name` is its key in the `facts`.
 - `type` is None in a version that lacks the field.
@@ -33,8 +33,8 @@ from typing import NamedTuple
 from commands.exports.row_check import FieldCheck
 from quorate.replicated.schema.default_values import COMPUTED, is_same
 from quorate.replicated.schema.diff import compare
+from quorate.replicated.schema.field_pairs import ShapeField, declares, paired_fields
 from quorate.replicated.schema.findings import Harm, SchemaFinding
-from quorate.replicated.schema.places import Place, declares, paired_places
 from quorate.replicated.schema.registry import Registry, SchemaVersion, parts_of
 from quorate.replicated.schema.row_predicates import RowPredicate, ShapePredicates, any_row
 from storage.kv.messages.index_entries import IndexDefinition, IndexPart, definition_in, has_none, tree_of
@@ -62,8 +62,8 @@ def latest_releases(registry: Registry) -> list[SchemaVersion]:
     Several programs may declare a class with the same `name=`. A script, whose class is defined in `__main__`, may
     describe only a part of the data. So scripts count only if there is nothing else.
     """
-    # `in_turns` is in the order in which the releases last began to serve, so each program's last entry wins.
-    latest = [*{entry.program: entry for entry in registry.in_turns}.values()]
+    # `in_serving_order` is in the order in which the releases last began to serve, so each program's last entry wins.
+    latest = [*{entry.program: entry for entry in registry.in_serving_order}.values()]
     return [entry for entry in latest if not entry.is_script] or latest
 
 
@@ -132,10 +132,10 @@ def _risks(old: SchemaVersion, since: list[SchemaVersion], today: SchemaVersion)
     # with the default 0, which `change_rows` then wrote into all rows, so that a later release could safely change the
     # default to 1. The backup's rows lack the field, and would now read as 1.
     for version in old, *since:
-        for before, after in paired_places(version.shape, today.shape):
+        for before, after in paired_fields(version.shape, today.shape):
             if before.type and after.type:
                 yield from _of_default(version, before, today, after)
-    for before, after in paired_places(old.shape, today.shape):
+    for before, after in paired_fields(old.shape, today.shape):
         if before.type and after.type:
             yield from _of_meaning(old, before, today, after)
         # The field is new, and its default is computed anew each time, like the present time.
@@ -196,8 +196,8 @@ def _of_moved_values(old: SchemaVersion, since: list[SchemaVersion], today: Sche
     For example, `price` was migrated to `price_cents` and then removed, or it was removed and its name now means
     another field.
     """
-    places = [*paired_places(old.shape, today.shape)]
-    for before, after in places:
+    pairs = [*paired_fields(old.shape, today.shape)]
+    for before, after in pairs:
         if not before.type:
             continue
         has_values = ShapePredicates(old.shape, before.path).has_content if before.record else any_row
@@ -207,14 +207,14 @@ def _of_moved_values(old: SchemaVersion, since: list[SchemaVersion], today: Sche
                 yield _risk(after.path, "the field was removed, and its name has been used again", has_values)
             continue
         # The field is gone. Its values may have been migrated to any new field of the same table.
-        added = sorted(new.path for earlier, new in places if not earlier.type and new.table == after.table)
+        added = sorted(new.path for earlier, new in pairs if not earlier.type and new.table == after.table)
         if added:
             change = f"the field is gone, and its values may have moved to {', '.join(added)}"
             yield _risk(before.path, change, has_values, Harm.HIDES)
         elif before.record:
             # The table has no new field. But the backup may be from the middle of a migration, when the field that gets
             # the values was already declared, and only some rows had it.
-            others = [new.path for earlier, new in places if earlier.type and new.type and new.record == after.record]
+            others = [new.path for earlier, new in pairs if earlier.type and new.type and new.record == after.record]
             lacks = [ShapePredicates(today.shape, path).lacks_field for path in others]
             change = "the field is gone, and its values may have moved to a field that the old row lacks"
             yield _risk(before.path, change, partial(_has_but_lacks, has_values, lacks), Harm.HIDES)
@@ -224,7 +224,7 @@ def _has_but_lacks(has_values: RowPredicate, lacks: Sequence[RowPredicate], key:
     return any(test(key, value) for test in lacks) and has_values(key, value)
 
 
-def _of_default(version: SchemaVersion, before: Place, today: SchemaVersion, after: Place) -> Iterator[_Risk]:
+def _of_default(version: SchemaVersion, before: ShapeField, today: SchemaVersion, after: ShapeField) -> Iterator[_Risk]:
     """Yield a risk if a field's fixed default or its filler has changed, because old rows may lack the field."""
     then, now = version.details, today.details
     if then and now and before.name in then.fillers and then.fillers[before.name] != now.fillers.get(after.name):
@@ -245,7 +245,7 @@ def _of_default(version: SchemaVersion, before: Place, today: SchemaVersion, aft
         yield _risk(after.path, "its default has changed, and old data would get the new one", test)
 
 
-def _of_meaning(old: SchemaVersion, before: Place, today: SchemaVersion, after: Place) -> Iterator[_Risk]:
+def _of_meaning(old: SchemaVersion, before: ShapeField, today: SchemaVersion, after: ShapeField) -> Iterator[_Risk]:
     """Yield the risks of values that would be read as something else, although their type is the same.
 
     That happens if the members of an enum have other values, or if bytes have another encoding.

@@ -144,7 +144,7 @@ class SqlOutbox:
 
         A migration's task goes straight to the store, after the commit if Django tells us of that.
         """
-        modules = (frame.f_globals.get("__name__") for frame, _ in walk_stack(None))
+        modules = (stack_frame.f_globals.get("__name__") for stack_frame, _ in walk_stack(None))
         if "django.core.management.commands.migrate" not in modules:
             raise ImproperlyConfigured(f"the task was not enqueued, because {why_no_table(connection.alias)}")
         add = partial(tasks_of(self._backend, queue_name_in(row.id)).add, row)

@@ -31,5 +31,5 @@ def library_of(task: object) -> Any:
 
 def calling_library() -> Any:
     """The library that is making a backend. Only the stack tells, because both pass the same arguments."""
-    callers = (frame.f_globals.get("__name__") for frame, _ in walk_stack(sys._getframe()))
+    callers = (stack_frame.f_globals.get("__name__") for stack_frame, _ in walk_stack(sys._getframe()))
     return _library_named(next((name for name in callers if name in _NAMES), _NAMES[0]))

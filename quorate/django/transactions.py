@@ -37,7 +37,7 @@ def _is_open(connection: Any) -> bool:
     """Whether a connection is in a transaction that a new task should wait for."""
     if connection.in_atomic_block:
         # A TestCase never commits, so its tasks would never run.
-        return not any(block._from_testcase for block in connection.atomic_blocks)
+        return not any(atomic._from_testcase for atomic in connection.atomic_blocks)
     if connection.connection is None:
         # It has not connected yet. With autocommit off, the task may be the first write of a transaction. We assume
         # that only for 'default', because nobody would commit another database that is not used.

@@ -63,7 +63,7 @@ def _has_pytest_django() -> bool:
 
 def _is_called_by(package: str) -> bool:
     """Whether this thread is inside a function of the package."""
-    modules = (frame.f_globals.get("__name__") for frame, _ in walk_stack(currentframe()))
+    modules = (stack_frame.f_globals.get("__name__") for stack_frame, _ in walk_stack(currentframe()))
     return any(f"{module}.".startswith(f"{package}.") for module in modules)
 
 
@@ -73,9 +73,9 @@ def _has_settings(conf: Any) -> bool:
 
 def _class_in_set_up() -> Any:
     """The subclass of Django's `TestCase` that this thread is setting up, or None."""
-    for frame, _ in walk_stack(currentframe()):
-        is_set_up = frame.f_code.co_name in ("setUpClass", "setUpTestData")
-        if is_set_up and hasattr(case := frame.f_locals.get("cls"), "setUpTestData"):
+    for stack_frame, _ in walk_stack(currentframe()):
+        is_set_up = stack_frame.f_code.co_name in ("setUpClass", "setUpTestData")
+        if is_set_up and hasattr(case := stack_frame.f_locals.get("cls"), "setUpTestData"):
             # pytest-django's fixture `db` sets up a class of its own among a test's fixtures. If that counted, we would
             # clear what the earlier fixtures have written.
             return None if case.__module__.startswith("pytest_django.") else case
@@ -137,7 +137,7 @@ class _TestStore(MemoryStore):
         if self.is_class_in_set_up:
             self.is_class_in_set_up = False
             self._class_data = self.save()
-        elif self._class_data and self._class_data.records:
+        elif self._class_data and self._class_data.stored_values:
             self.roll_back(self._class_data)
         else:
             self.clear()

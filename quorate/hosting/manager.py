@@ -94,8 +94,10 @@ class GunicornWorker:
 def find_gunicorn_worker() -> GunicornWorker | None:
     """The worker of gunicorn that has called this, if any.  gunicorn keeps it in no global."""
     if base := sys.modules.get("gunicorn.workers.base"):
-        for frame, _ in traceback.walk_stack(sys._getframe()):
-            if frame.f_code.co_name == "init_process" and isinstance(worker := frame.f_locals.get("self"), base.Worker):
+        for stack_frame, _ in traceback.walk_stack(sys._getframe()):
+            if stack_frame.f_code.co_name == "init_process" and isinstance(
+                worker := stack_frame.f_locals.get("self"), base.Worker
+            ):
                 return GunicornWorker(worker)
     return None
 

@@ -36,7 +36,7 @@ def last_protections(config: NodeConfig) -> list[str] | None:
     folder = Folder(config.data_dir)
     with suppress(ValueError, KeyError, TypeError, OSError):
         note = json.loads(folder.read(PROTECTED))
-        path, inode = _place_of(folder)
+        path, inode = _path_and_inode(folder)
         # One match is enough, because another container may mount the directory at another path, and a network share
         # may change its inodes.
         if note["path"] == path or note["inode"] == inode:
@@ -77,13 +77,13 @@ def _protections_in_settings(folder: Folder) -> list[str]:
 
 def _write(folder: Folder, protections: Iterable[str]) -> None:
     with suppress(OSError):
-        path, inode = _place_of(folder)
+        path, inode = _path_and_inode(folder)
         text = json.dumps({"path": path, "inode": inode, "protections": [*protections]})
         if text != folder.read(PROTECTED):  # On a full disk, a needless write would leave the note empty.
             folder.write(PROTECTED, text)
 
 
-def _place_of(folder: Folder) -> tuple[str, int]:
+def _path_and_inode(folder: Folder) -> tuple[str, int]:
     return os.path.realpath(folder.path), folder.path.stat().st_ino
 
 

@@ -64,9 +64,9 @@ def _running_config() -> pytest.Config | None:
     All threads are searched, because a test may call a route in another thread.
     """
     for innermost in sys._current_frames().values():
-        for frame, _ in walk_stack(innermost):
-            if str(frame.f_globals.get("__name__")).startswith("_pytest."):
-                for value in [*frame.f_locals.values()]:
+        for stack_frame, _ in walk_stack(innermost):
+            if str(stack_frame.f_globals.get("__name__")).startswith("_pytest."):
+                for value in [*stack_frame.f_locals.values()]:
                     if type(value) is pytest.Config:
                         return value
     return None

@@ -80,7 +80,7 @@ def _would_kill_server() -> bool:
     return is_unhandled_in_container(signal.SIGTERM)
 
 
-def _on_sigterm(number: int, _frame: object) -> None:
+def _on_sigterm(number: int, _stack_frame: object) -> None:
     if signal.getsignal(signal.SIGTERM) is not _on_sigterm:
         # A later handler of the program is calling us as its predecessor, and does not expect us to end the process.
         return

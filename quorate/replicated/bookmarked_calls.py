@@ -12,7 +12,7 @@ With or without a bookmark, a call first waits for any listener of a topic that 
 listener has learned after which message it begins. Otherwise the call could publish a message that the listener misses.
 `STARTS` has a future for each such listener (following/listener_starts.py).
 
-The context variable `BLOCK` has the open `with Bookmark():` block, or None. That has nothing to do with a
+The context variable `BOOKMARK_SCOPE` has the open `with Bookmark():` block, or None. That has nothing to do with a
 `transaction` block, which is what `block_at_bookmark` serves.
 """
 
@@ -21,7 +21,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from quorate.bookmarks import BLOCK, BookmarkedCall, BookmarkScope, doubt_bookmarks
+from quorate.bookmarks import BOOKMARK_SCOPE, BookmarkedCall, BookmarkScope, doubt_bookmarks
 from quorate.client import Client
 from quorate.internals import async_client, cluster_id_of
 from quorate.replicated.backends import Backend, ClusterBackend
@@ -40,7 +40,7 @@ def run_at_bookmark[R](backend: Backend, call: Invocation[R]) -> R:
     if STARTS.get() and isinstance(backend.client, SyncClient):
         for start in starts_of(backend.client):
             wait_for(start)
-    scope = BLOCK.get()
+    scope = BOOKMARK_SCOPE.get()
     if scope is None:
         return backend.run(call).value
     try:
@@ -57,7 +57,7 @@ async def run_at_bookmark_async[R](backend: Backend, call: Invocation[R]) -> R:
     if STARTS.get():
         for start in starts_of(backend.client):
             await wrap_future(start)
-    scope = BLOCK.get()
+    scope = BOOKMARK_SCOPE.get()
     if scope is None:
         return (await backend.run_async(call)).value
     try:
@@ -81,7 +81,7 @@ def block_at_bookmark(backend: Backend, call: MethodCall) -> Iterator[None]:
         for start in starts_of(backend.client):
             wait_for(start)
     bookmarked = None
-    if scope := BLOCK.get():
+    if scope := BOOKMARK_SCOPE.get():
         # A block never reads an old state, because it could not run again if that state proved to be too old.
         bookmarked = BookmarkedCall(scope, _cluster_of(_client_with_cluster_id(backend)), may_lag=False)
     try:

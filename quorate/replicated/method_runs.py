@@ -284,20 +284,20 @@ _RUN, _RUN_NESTED, _RUN_CHECKED = (
 """The functions that call a method. A walk up the stack has left that method when it reaches one of them."""
 
 
-def _may_catch(frame: FrameType | None) -> bool:
+def _may_catch(stack_frame: FrameType | None) -> bool:
     """Whether the method that makes a call in this frame could catch an exception from that call.
 
     Otherwise the call needs no savepoint, because the exception also undoes the calling method. We look at each frame
     from the call up to that method, because a helper in between may have the `try`. If no method is found, we cannot
     tell, and answer True.
     """
-    while frame:
-        code = frame.f_code
+    while stack_frame:
+        code = stack_frame.f_code
         if code is _RUN or code is _RUN_NESTED or code is _RUN_CHECKED:
             return False
-        if code.co_exceptiontable and _is_handled(code, frame.f_lasti):
+        if code.co_exceptiontable and _is_handled(code, stack_frame.f_lasti):
             return True
-        frame = frame.f_back
+        stack_frame = stack_frame.f_back
     return True
 
 

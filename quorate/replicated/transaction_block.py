@@ -141,10 +141,10 @@ def _begin(backend: Backend, invocation: Invocation[None], opener: FrameType) ->
     """Make a block's call, and the batch that sends its requests. The batch begins the run, `call.transaction`."""
     guard = backend.guard_of(invocation)  # The commit checks these locks, or this job's claim, of the caller.
     call = MethodCall(invocation, guard, timeout_of(backend.client), WaitClock())
-    # If the program retries the block after a Conflict, the batch recognizes the retry by `place`, and can reserve the
-    # contested rows for it.
-    place = id(backend.client), backend.prefix, opener.f_code
-    batch = InteractiveBatch(backend.link_for(call), backend.prefix, call, place)
+    # If the program retries the block after a Conflict, the batch recognizes the retry by `call_site`, and can reserve
+    # the contested rows for it.
+    call_site = id(backend.client), backend.prefix, opener.f_code
+    batch = InteractiveBatch(backend.link_for(call), backend.prefix, call, call_site)
     call.transaction.runs_once = True  # Nothing may ask for a second run, because we cannot repeat the block.
     # `Table.add` takes its keys through `run_aside`, outside the transaction. Otherwise two blocks that add rows to one
     # table would conflict over the record of which keys are taken.
@@ -240,7 +240,7 @@ def _this_thread() -> tuple[int, int]:
     return os.getpid(), threading.get_ident()
 
 
-def _opener(frame: FrameType) -> FrameType:
+def _opener(stack_frame: FrameType) -> FrameType:
     """Walk up from our own frame to the program's frame with the `with` statement.
 
     That is the first frame that is neither contextlib's own, nor a generator that contextlib runs. Usually we pass
@@ -249,16 +249,16 @@ def _opener(frame: FrameType) -> FrameType:
     If the program has its own `@contextmanager` around `transaction`, we pass that in the same way. Its generator is
     paused while the block runs, so `_BlockRows` would refuse every use if we took it for the opener.
     """
-    while caller := frame.f_back:
-        is_wrapper = frame.f_code.co_flags & inspect.CO_GENERATOR and _is_of_contextlib(caller)
-        if not is_wrapper and not _is_of_contextlib(frame):
+    while caller := stack_frame.f_back:
+        is_wrapper = stack_frame.f_code.co_flags & inspect.CO_GENERATOR and _is_of_contextlib(caller)
+        if not is_wrapper and not _is_of_contextlib(stack_frame):
             break
-        frame = caller
-    return frame
+        stack_frame = caller
+    return stack_frame
 
 
-def _is_of_contextlib(frame: FrameType) -> bool:
-    return frame.f_globals.get("__name__") == "contextlib"
+def _is_of_contextlib(stack_frame: FrameType) -> bool:
+    return stack_frame.f_globals.get("__name__") == "contextlib"
 
 
 @lru_cache(maxsize=1_024)

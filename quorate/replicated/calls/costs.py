@@ -126,12 +126,12 @@ def count_requests() -> Iterator[RequestCount]:
     Each counted call runs alone and with an empty cache, so that earlier calls cannot hide its cost. An object from
     `in_memory()` gives you the same counts as a client that has no server on its own host.
     """
-    block = [RequestCount()]
-    token = _counts.set((*_counts.get(), block))
+    counter = [RequestCount()]
+    token = _counts.set((*_counts.get(), counter))
     try:
-        yield block[0]
+        yield counter[0]
     finally:
-        block.clear()
+        counter.clear()
         _counts.reset(token)
 
 
@@ -178,8 +178,8 @@ def stop_meter(
         from transport.telemetry.spans import end_method
 
         end_method(call.span, _attributes(call), error)
-    for block in _counts.get():
-        for count in block:
+    for counter in _counts.get():
+        for count in counter:
             with _counting:
                 count.requests += call.requests
                 count.fetches += call.fetches
@@ -350,9 +350,9 @@ def _warn_once(
     first = object()
     if _warned.setdefault((label, cause), first) is first:
         # The scope may also be a whole class, or be empty, and then there is no instance to name.
-        place = f" in the instance {names_in(scope)[1][:NAME_CHARS_MAX]!r}" if instance_of(scope.encode()) else ""
+        where = f" in the instance {names_in(scope)[1][:NAME_CHARS_MAX]!r}" if instance_of(scope.encode()) else ""
         form = "%s took %.2f s%s (runs: %d, fetches: %d, lost commits: %d); %s. This is logged once"
-        _log.warning(form, label, took_s, place, *counts, cause.format(**details))
+        _log.warning(form, label, took_s, where, *counts, cause.format(**details))
 
 
 def traced_for(calls: list[MethodCall]) -> AbstractContextManager[None]:

@@ -50,7 +50,7 @@ class Obstacles:
         return self._until
 
 
-def place_to_wait(call: MethodCall, scope: str, obstacles: Collection[str], *, has_finished: bool) -> str:
+def instance_to_wait_in(call: MethodCall, scope: str, obstacles: Collection[str], *, has_finished: bool) -> str:
     """The instance to whose batcher a call in that of `scope` has to move, or "" if it stays.
 
     has_finished: Whether the call's run has come to its end. Only such a run shows all contested keys that it needs.
@@ -58,14 +58,14 @@ def place_to_wait(call: MethodCall, scope: str, obstacles: Collection[str], *, h
     reached = instances_of(call)
     if reached == {scope}:
         return ""
-    places = {instance for instance in reached if instance in obstacles}
+    targets = {instance for instance in reached if instance in obstacles}
     # A call moves for a contested key only once, and not if it has lost here, because it then has a turn coming.
     # A chained call goes where the first of its chain goes.
-    if has_finished and not (places or call.moved_to or call.was_rejected or call.is_query or call.follows):
-        places = {scope_of(key) for key, _ in used_ranges(call.transaction, []) if key in obstacles} & reached
+    if has_finished and not (targets or call.moved_to or call.was_rejected or call.is_query or call.follows):
+        targets = {scope_of(key) for key, _ in used_ranges(call.transaction, []) if key in obstacles} & reached
     # A call that has to wait here too stays. Otherwise the calls for one hot row would scatter over several batchers,
     # which would then compete for that row.
-    return "" if scope in places else min(places, default="")
+    return "" if scope in targets else min(targets, default="")
 
 
 def scope_of(key: str) -> str:

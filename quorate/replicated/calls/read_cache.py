@@ -71,9 +71,9 @@ class _PageBounds(NamedTuple):
     request: ReadRequest
 
 
-_Place: TypeAlias = tuple[bytes, Span, _PageBounds | None]
+_Location: TypeAlias = tuple[bytes, Span, _PageBounds | None]
 """Where a range is listed: its prefix and its span in `CacheGeneration._spans`, and its item in `_pages`, if any."""
-_Entry: TypeAlias = tuple[Any, int, int, _Place | None]
+_Entry: TypeAlias = tuple[Any, int, int, _Location | None]
 """An answer, the revision at which it was read, its size, and for a range its place. It is a plain tuple for speed."""
 
 _decode_page: Final = msgpack.Decoder(Rows).decode
@@ -259,9 +259,9 @@ class CacheGeneration:
             # Dropping a span's last request removes the span, unless an interrupt has left it without its entries.
             spans.pop(oldest, None)
 
-    def _put(self, request: ReadRequest, answer: Any, size: int, place: _Place | None) -> None:
+    def _put(self, request: ReadRequest, answer: Any, size: int, location: _Location | None) -> None:
         if size <= _ANSWER_BYTES_MAX:
-            self._entries[request] = answer, self.revision, size, place
+            self._entries[request] = answer, self.revision, size, location
             self.size += size
 
     def _drop(self, request: ReadRequest) -> None:
@@ -270,10 +270,10 @@ class CacheGeneration:
 
     def _forget(self, request: ReadRequest, entry: _Entry) -> None:
         """Update `size`, `_spans` and `_pages` for an entry that the caller has taken out of `_entries`."""
-        _, _, size, place = entry
+        _, _, size, location = entry
         self.size -= size
-        if place:
-            prefix, span, bounds = place
+        if location:
+            prefix, span, bounds = location
             if bounds:
                 del self._pages[bisect_left(self._pages, bounds)]
             spans = self._spans[prefix]

@@ -7,7 +7,7 @@ The class's *shape* (shapes.py), which describes all its types, leads the way th
 field of another record, stays even if it is called "phone" too.
 
 In the shape, `Type.options()` gives the members of a union. A record with `positions` is stored as an array, so its
-fields are called "0", "1" and so on, and `place_of` turns a field's name into that position.
+fields are called "0", "1" and so on, and `key_of` turns a field's name into that position.
 
 `check_dropped` refuses a mistaken path when the class is declared, and a `Dropper` then works on each row.
 """
@@ -29,7 +29,7 @@ def check_dropped(shape: Shape, label: str) -> None:
         # dot has none, because it names a field of the class itself.
         records = [shape.records[holder] for holder in shape.holders(path)]
         # In a union, some records may keep a field that the others have dropped.
-        is_in_all_records = bool(records) and all(record.place_of(name) in record.fields for record in records)
+        is_in_all_records = bool(records) and all(record.key_of(name) in record.fields for record in records)
         if path in shape.fields or is_in_all_records:
             raise TypeError(
                 f"{label} drops {path!r}, but still has that field. Remove the field, or take it out of dropped"

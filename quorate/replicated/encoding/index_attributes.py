@@ -115,10 +115,10 @@ def attribute_of_rows(records: list[Any], name: str, table: str) -> IndexedAttri
 
 def renamed(attribute: IndexedAttribute, renamer: Renamer | None) -> IndexedAttribute:
     """An attribute under the name that `stored_as=` gives it. A position in an array has no name."""
-    place = attribute.part.name
-    if renamer is None or isinstance(place, int):
+    step = attribute.part.name
+    if renamer is None or isinstance(step, int):
         return attribute
-    return attribute._replace(part=attribute.part._replace(name=renamer.indexed_name(place)))
+    return attribute._replace(part=attribute.part._replace(name=renamer.indexed_name(step)))
 
 
 def caseless(attribute: IndexedAttribute, table: str) -> IndexedAttribute:
@@ -136,7 +136,7 @@ def as_serialized(attribute: IndexedAttribute, record: Any) -> IndexedAttribute 
     Returns None if the servers cannot index what the serializer writes.
     """
     name, value_class, collection = attribute.name, attribute.value_class, attribute.collection
-    place, usual_order, default = attribute.part
+    step, usual_order, default = attribute.part
     if isinstance(record, _RECORDS) or not is_converted(record.cls, name):
         return attribute  # The record is no Pydantic model, or the field has no serializer.
     model = record.cls
@@ -156,7 +156,7 @@ def as_serialized(attribute: IndexedAttribute, record: Any) -> IndexedAttribute 
             stored = form(given)
             if stored is not OMITTED:
                 default = to_json(stored)
-    return IndexedAttribute(name, value_class, IndexPart(place, order, default), form, collection)
+    return IndexedAttribute(name, value_class, IndexPart(step, order, default), form, collection)
 
 
 def index_part(attribute: IndexedAttribute) -> IndexPart:
@@ -216,11 +216,11 @@ def _attribute_of_record(record: Any, name: str, table: str) -> IndexedAttribute
     field = _model_field(model, name, label) if model else record.fields[names.index(name)]
     collection, options = _items_of(field.type)
     value_class = _class_of(options, label)
-    place: str | int = field.encode_name
+    step: str | int = field.encode_name
     if isinstance(record, described.NamedTupleType) or getattr(record, "array_like", False):
         has_tag = getattr(record, "tag_field", None) is not None  # A tag takes the first position.
-        place = names.index(name) + int(has_tag)
-    part = IndexPart(place, _ORDERS.get(value_class, "plain"), _indexed_default(field, collection))
+        step = names.index(name) + int(has_tag)
+    part = IndexPart(step, _ORDERS.get(value_class, "plain"), _indexed_default(field, collection))
     return IndexedAttribute(name, value_class, part, collection=collection)
 
 

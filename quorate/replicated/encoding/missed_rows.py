@@ -65,13 +65,13 @@ def _decoder_of_indexed_fields(layouts: list[IndexLayout]) -> Callable[[bytes], 
     """A function that picks the raw JSON of the indexed fields out of a row, with the default for a missing one."""
     # A field's *place* is its stored name, or its position if the record is stored as an array.
     defaults = {part.name: part.default for layout in layouts for part in layout.definition.parts}
-    positions = [place for place in defaults if isinstance(place, int)]
+    positions = [step for step in defaults if isinstance(step, int)]
     # A record that is stored as an array has to be read up to its last indexed position.
-    places = range(max(positions) + 1) if positions else defaults
+    steps = range(max(positions) + 1) if positions else defaults
     # We define a Struct with only these fields, so that msgspec skips all others. A stored name need not be an
     # identifier, and so the fields are called f0, f1 and so on.
-    by_field = {f"f{number}": place for number, place in enumerate(places)}
-    fields = [(name, msgspec.Raw, msgspec.Raw(defaults.get(place) or b"")) for name, place in by_field.items()]
+    by_field = {f"f{number}": step for number, step in enumerate(steps)}
+    fields = [(name, msgspec.Raw, msgspec.Raw(defaults.get(step) or b"")) for name, step in by_field.items()]
     indexed = msgspec.defstruct(
         "Indexed", fields, rename=lambda name: str(by_field[name]), array_like=bool(positions), gc=False
     )

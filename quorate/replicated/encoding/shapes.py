@@ -104,7 +104,7 @@ class RecordShape(Struct, frozen=True, omit_defaults=True):
         """The fields that have only one value, which tells the records of a union apart."""
         return {name: kind.name for name, kind in self.fields.items() if kind.kind == "member"}
 
-    def place_of(self, name: str) -> str:
+    def key_of(self, name: str) -> str:
         """The key in `fields` for a step of a path. In an array, that is the position of the field with this name."""
         if self.positions and name in self.positions:
             return str(self.positions.index(name))
@@ -141,7 +141,7 @@ class Shape(Struct, frozen=True, omit_defaults=True):
         found = [*self.fields.get(first, ANY).record_names()]
         for step in steps[:-1]:
             records = [self.records[name] for name in found]
-            types = [record.fields.get(record.place_of(step), ANY) for record in records]
+            types = [record.fields.get(record.key_of(step), ANY) for record in records]
             found = [name for kind in types for name in kind.record_names()]
         return found
 

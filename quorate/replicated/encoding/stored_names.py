@@ -129,7 +129,7 @@ class StoredNames:
         """
         described = self.shape.records[record]
         # `fields` has the names in JSON, which differ from those in Python if a msgspec Struct renames its fields. For
-        # a record that is stored as an array it has positions, which `place_of` finds.
+        # a record that is stored as an array it has positions, which `key_of` finds.
         written = [name for name, own in wire_names(self.class_of(record)).items() if own == step]
         renamed = [name for name, stored in self.by_record.get(record, {}).items() if stored == step]
-        return next((name for name in (*written, described.place_of(step), *renamed) if name in described.fields), None)
+        return next((name for name in (*written, described.key_of(step), *renamed) if name in described.fields), None)

@@ -29,7 +29,7 @@ The other files describe or compare one aspect of a class:
 - diff.py: compares the shapes of two versions
 - read_check.py: whether one type can read what another has written
 - old_fields.py: the old fields that a validator lets block writes, for `check_shape`
-- places.py: pairs the fields of two versions
+- field_pairs.py: pairs the fields of two versions
 - defaults.py: the values of the defaults, which a shape lacks
 - record_defaults.py: finds the defaults in each kind of record
 - generated_values.py: recognises values that come from the clock or from chance

@@ -115,9 +115,9 @@ def _outline(part: Any) -> str:
     return repr([getattr(part, name, "") for name in ("__module__", "__qualname__")])
 
 
-def _converted(place: str, schema: Mapping[str, Any] | None = None) -> list[tuple[str, str]]:
+def _converted(location: str, schema: Mapping[str, Any] | None = None) -> list[tuple[str, str]]:
     """Return the notes for a place where any value may pass, with the digest of the schema that reads it."""
-    return [(place, CONVERTED), (place, schema_note(schema or {}))]
+    return [(location, CONVERTED), (location, schema_note(schema or {}))]
 
 
 def coercions_of(fields: Mapping[str, tuple[str, tuple[Any, ...]]], renames: Renames = ()) -> set[CoercionNote]:
@@ -128,8 +128,8 @@ def coercions_of(fields: Mapping[str, tuple[str, tuple[Any, ...]]], renames: Ren
     notes: set[CoercionNote] = set()
     for field, (_, types) in fields.items():
         # The last annotation is that of the rows. Only a table has another one before it, which is that of its keys.
-        for place, annotation in zip((ROW, KEY), reversed(types), strict=False):
-            notes.update((field, *note) for note in _of_annotation(annotation, place))
+        for location, annotation in zip((ROW, KEY), reversed(types), strict=False):
+            notes.update((field, *note) for note in _of_annotation(annotation, location))
         if _has_own_defaults(field, types[-1]):
             notes.add((field, ROW, OWN_DEFAULTS))
     if renames:
@@ -144,7 +144,7 @@ def _under_stored_names(notes: set[CoercionNote], renames: Renames) -> set[Coerc
     The original notes must stay, because another record in the same rows may have a field of that name.
     """
     pairs = [(own + end, stored + end) for _, names in renames for own, stored in names.items() for end in ("", KEYS)]
-    return {(field, stored, how) for field, place, how in notes for own, stored in pairs if own == place}
+    return {(field, stored, how) for field, location, how in notes for own, stored in pairs if own == location}
 
 
 def _has_own_defaults(field: str, annotation: Any) -> bool:
@@ -188,26 +188,26 @@ def _of_renames(fields: Mapping[str, tuple[str, tuple[Any, ...]]], renames: Rena
                 yield from ((field, stored, OWN_NAME + own) for own, stored in names.items())
 
 
-def _of_annotation(annotation: Any, place: str) -> Iterator[tuple[str, str]]:
+def _of_annotation(annotation: Any, location: str) -> Iterator[tuple[str, str]]:
     """The notes for an annotation. If we cannot walk it to its end, we have to assume that it accepts anything."""
     try:
-        yield from _of_type(msgspec.inspect.type_info(annotation), place, set())
+        yield from _of_type(msgspec.inspect.type_info(annotation), location, set())
     except TypeError, NameError, LookupError, RecursionError:
-        yield from _converted(place)
+        yield from _converted(location)
 
 
-def _of_type(info: Any, place: str, seen: set[int]) -> Iterator[tuple[str, str]]:
+def _of_type(info: Any, location: str, seen: set[int]) -> Iterator[tuple[str, str]]:
     """The notes in msgspec's description of a type. seen: the ids of the visited records, as one may hold itself."""
     if any(getattr(info, name, None) is not None for name in _LIMITS):
-        yield place, LIMITED
+        yield location, LIMITED
     if isinstance(info, msgspec.inspect.EnumType):
-        yield from _of_enum(info.cls, place)
+        yield from _of_enum(info.cls, location)
     elif isinstance(info, msgspec.inspect.CustomType) and hasattr(info.cls, "model_validate_json"):
         model: Any = info.cls
         # A model that overrides this method can do anything with a row before Pydantic sees it.
         is_usual = model.model_validate_json.__module__.startswith("pydantic.")
-        yield from [(place, LAX)] if is_usual else _converted(place)
-        yield from _of_schema(model.__pydantic_core_schema__, place, {})
+        yield from [(location, LAX)] if is_usual else _converted(location)
+        yield from _of_schema(model.__pydantic_core_schema__, location, {})
     elif hasattr(info, "fields") and id(info) not in seen:  # This is a record that msgspec reads itself.
         seen.add(id(info))
         for field in info.fields:
@@ -215,18 +215,18 @@ def _of_type(info: Any, place: str, seen: set[int]) -> Iterator[tuple[str, str]]
     # These attributes hold the inner types of an `Annotated`, a collection or a union, which share its place.
     parts = [getattr(info, name, None) for name in ("type", "item_type", "key_type", "value_type")]
     for part in filter(None, (*parts, *getattr(info, "types", ()), *getattr(info, "item_types", ()))):
-        yield from _of_type(part, place, seen)
+        yield from _of_type(part, location, seen)
 
 
-def _of_enum(cls: Any, place: str) -> Iterator[tuple[str, str]]:
+def _of_enum(cls: Any, location: str) -> Iterator[tuple[str, str]]:
     if issubclass(cls, Flag):
-        yield place, FLAG
+        yield location, FLAG
     # `_missing_` is the hook by which an enum turns an unknown value into a member.
     if any("_missing_" in vars(base) for base in cls.__mro__ if base is not Enum):
-        yield from _converted(place)
+        yield from _converted(location)
 
 
-def _of_schema(schema: Any, place: str, known: dict[Any, Any]) -> Iterator[tuple[str, str]]:
+def _of_schema(schema: Any, location: str, known: dict[Any, Any]) -> Iterator[tuple[str, str]]:
     """Yield the notes for a core schema, and for all schemas inside it.
 
     known: the schemas that others can refer to, by their `ref`. The same dict also has a key `(ref, place)` for each
@@ -234,26 +234,26 @@ def _of_schema(schema: Any, place: str, known: dict[Any, Any]) -> Iterator[tuple
     """
     kind = schema["type"]
     known |= {definition["ref"]: definition for definition in schema.get("definitions", ())}
-    yield from _of_constraints(schema, place)
-    yield from _of_other_members(schema, place)
+    yield from _of_constraints(schema, location)
+    yield from _of_other_members(schema, location)
     if _may_take_anything(schema):
-        yield from _converted(place, schema)
+        yield from _converted(location, schema)
     # Pydantic's own types, such as `AwareDatetime` and `EmailStr`, get a digest by which the import recognises them.
     elif kind == "datetime" or (kind == "function-after" and _is_of_pydantic(schema["function"]["function"])):
-        yield place, schema_note(schema)
+        yield location, schema_note(schema)
     elif "keys_schema" in schema:  # This is a dict.
-        yield place + KEYS, LAX
-        yield from _of_schema(schema["keys_schema"], place + KEYS, known)
+        yield location + KEYS, LAX
+        yield from _of_schema(schema["keys_schema"], location + KEYS, known)
     elif kind == "enum":
-        yield from _of_enum(schema["cls"], place)
+        yield from _of_enum(schema["cls"], location)
     elif kind == "model-fields":
         for name, field in schema["fields"].items():
             yield from _of_schema(field["schema"], name, known)
-    elif kind == "definition-ref" and (schema["schema_ref"], place) not in known:
-        known[schema["schema_ref"], place] = None
-        yield from _of_schema(known[schema["schema_ref"]], place, known)
+    elif kind == "definition-ref" and (schema["schema_ref"], location) not in known:
+        known[schema["schema_ref"], location] = None
+        yield from _of_schema(known[schema["schema_ref"]], location, known)
     for inner in _inner_schemas(schema):
-        yield from _of_schema(inner, place, known)
+        yield from _of_schema(inner, location, known)
 
 
 def _may_take_anything(schema: Any) -> bool:
@@ -276,28 +276,28 @@ def _inner_schemas(schema: Any) -> Iterator[Any]:
             yield inner
 
 
-def _of_constraints(schema: Any, place: str) -> Iterator[tuple[str, str]]:
+def _of_constraints(schema: Any, location: str) -> Iterator[tuple[str, str]]:
     """The notes on a schema's own constraints, and on the engine for its patterns, since the two engines differ."""
     kind = schema["type"]
     for limit in _LIMITS:
         value = schema.get(limit)
         if isinstance(value, int | float | str):
-            yield place, enforced(_KINDS_OF_SCHEMAS.get(kind, kind), limit, str(value))
+            yield location, enforced(_KINDS_OF_SCHEMAS.get(kind, kind), limit, str(value))
     if kind == "model" or "regex_engine" in schema:
         # A model names its engine in its `config`, and a text names it directly.
         is_python = schema.get("config", schema).get("regex_engine") == "python-re"
         yield ROW, PYTHON_ENGINE if is_python else RUST_ENGINE
 
 
-def _of_other_members(schema: Any, place: str) -> Iterator[tuple[str, str]]:
+def _of_other_members(schema: Any, location: str) -> Iterator[tuple[str, str]]:
     """The notes on the members of a JSON object that a record may read, although its shape does not list them."""
     if schema["type"] in ("model", "dataclass", "typed-dict") and not schema.get("root_model"):
         extra = schema.get("extra_behavior") or schema.get("config", {}).get("extra_fields_behavior")
-        yield place, EXTRA_ALLOWED if extra == "allow" else EXTRA_UNREAD
+        yield location, EXTRA_ALLOWED if extra == "allow" else EXTRA_UNREAD
     elif schema["type"] == "model-fields":
         for name, field in schema["fields"].items():
             if field.get("serialization_exclude"):
-                yield place, EXCLUDED + name
+                yield location, EXCLUDED + name
 
 
 def _is_of_pydantic(validator: Any) -> bool:

@@ -21,9 +21,9 @@ from typing import Any
 
 from quorate.replicated.encoding.values import to_json
 from quorate.replicated.schema.default_values import COMPUTED, SHORT_DIGEST, has_digests, redacted
+from quorate.replicated.schema.field_pairs import ShapeField
 from quorate.replicated.schema.findings import Harm, SchemaFinding
 from quorate.replicated.schema.new_release import NewRelease
-from quorate.replicated.schema.places import Place
 from quorate.replicated.schema.record_defaults import takes_other_fields
 from quorate.replicated.schema.risks import SchemaRisk
 from quorate.replicated.schema.row_predicates import RowPredicate
@@ -71,7 +71,7 @@ def filled_field_risks(release: NewRelease) -> Iterator[SchemaRisk]:
             yield SchemaRisk(finding, new.field, release.predicates(new.path).lacks_field)
 
 
-def _may_have_lost_filler(release: NewRelease, old: Place, new: Place) -> bool:
+def _may_have_lost_filler(release: NewRelease, old: ShapeField, new: ShapeField) -> bool:
     """For a last release of 0.12.0, whether its validators are gone, or a factory of the other fields has changed."""
     last, own = release.last, release.own
     if last.details or not release.is_same_class:
@@ -83,7 +83,7 @@ def _may_have_lost_filler(release: NewRelease, old: Place, new: Place) -> bool:
 
 
 def _compare_default_values(
-    release: NewRelease, old: Place, new: Place, lacks: RowPredicate | None
+    release: NewRelease, old: ShapeField, new: ShapeField, lacks: RowPredicate | None
 ) -> Iterator[SchemaRisk]:
     """Yield a risk if the default is not the value that the last release has recorded, or may not be."""
     before, old_factories = release.last.facts.defaults[old.name], release.last.facts.factories
@@ -97,7 +97,9 @@ def _compare_default_values(
         yield SchemaRisk(finding, new.field, lacks)
 
 
-def _compare_factories(release: NewRelease, old: Place, new: Place, lacks: RowPredicate | None) -> Iterator[SchemaRisk]:
+def _compare_factories(
+    release: NewRelease, old: ShapeField, new: ShapeField, lacks: RowPredicate | None
+) -> Iterator[SchemaRisk]:
     """Yield a risk if the last release had a default factory, and its fingerprint has changed.
 
     That release has recorded no value to compare, because no row was known to need one.
@@ -110,17 +112,17 @@ def _compare_factories(release: NewRelease, old: Place, new: Place, lacks: RowPr
         yield SchemaRisk(finding, new.field, lacks)
 
 
-def _default_finding(release: NewRelease, before: Any, place: Place) -> SchemaFinding | None:
+def _default_finding(release: NewRelease, before: Any, side: ShapeField) -> SchemaFinding | None:
     """Return the finding if a default is no longer the recorded value `before`. This may call its factory."""
     defaults = release.declared.defaults
     # 0.11.0 sorted some lists before it recorded them, so their order does not count.
     is_sorted = release.is_last_of_old_quorate
-    if defaults.is_still(place.name, before, has_records=place.has_records, is_sorted=is_sorted, is_dict=place.is_dict):
+    if defaults.is_still(side.name, before, has_records=side.has_records, is_sorted=is_sorted, is_dict=side.is_dict):
         return None
-    return _new_default(release, before, defaults.value(place.name), place)
+    return _new_default(release, before, defaults.value(side.name), side)
 
 
-def _new_default(release: NewRelease, before: Any, after: Any, place: Place) -> SchemaFinding:
+def _new_default(release: NewRelease, before: Any, after: Any, side: ShapeField) -> SchemaFinding:
     """Make the finding for a changed default.
 
     The finding has three texts:
@@ -140,21 +142,21 @@ def _new_default(release: NewRelease, before: Any, after: Any, place: Place) -> 
     is_secret = has_digests(redacted(after, is_public, SHORT_DIGEST))
     shown = change(is_public) if is_secret else plain
     return SchemaFinding(
-        place.path,
+        side.path,
         Harm.MEANING,
         change=change(is_public=lambda _: False),
-        advice=_advice_for_default(release, place),
+        advice=_advice_for_default(release, side),
         former_change=plain,
         shown_as=shown,
         is_of_default=True,
     )
 
 
-def _advice_for_default(release: NewRelease, place: Place, keep: str = "the old default") -> str:
+def _advice_for_default(release: NewRelease, side: ShapeField, keep: str = "the old default") -> str:
     """The advice for a default that rows still read."""
-    kind = release.shape.fields[place.field].kind
-    config = getattr(release.declared.records.get(place.record), "__struct_config__", None)
-    if_varying = f"If it is meant to differ between machines or deploys, accept {place.path}:varies"
+    kind = release.shape.fields[side.field].kind
+    config = getattr(release.declared.records.get(side.record), "__struct_config__", None)
+    if_varying = f"If it is meant to differ between machines or deploys, accept {side.path}:varies"
     if config and config.omit_defaults:
         return f"keep {keep}, because omit_defaults never stores it. {if_varying}"
     if kind == "Table":
@@ -163,8 +165,8 @@ def _advice_for_default(release: NewRelease, place: Place, keep: str = "the old 
         advice = "until the jobs without this field are done, including the failed ones"
     elif kind == "Topic":
         advice = "until the messages without this field have expired"
-    elif place.record:
-        advice = f"until a command has stored it in {place.field} in each instance"
+    elif side.record:
+        advice = f"until a command has stored it in {side.field} in each instance"
     else:
         advice = "until a command has assigned the field in each instance"
     return f"keep {keep} {advice}. {if_varying}"
@@ -175,7 +177,7 @@ def new_factory_risks(release: NewRelease) -> Iterator[SchemaRisk]:
 
     That does harm only if the factory's values vary. We call it to find that out once a row lacks the field.
     """
-    for old, new in release.places:
+    for old, new in release.field_pairs:
         if not old.type and new.name in release.declared.defaults.factories:
             advice = "first ship it with the default None, and fill it in with change_rows"
             if release.shape.fields[new.field].kind != "Table":
@@ -185,5 +187,5 @@ def new_factory_risks(release: NewRelease) -> Iterator[SchemaRisk]:
             yield SchemaRisk(finding, new.field, release.predicates(new.path).lacks_field, ask_factory)
 
 
-def _if_varying(release: NewRelease, finding: SchemaFinding, place: Place) -> SchemaFinding | None:
-    return finding if release.declared.defaults.varies_by_call(place.name) else None
+def _if_varying(release: NewRelease, finding: SchemaFinding, side: ShapeField) -> SchemaFinding | None:
+    return finding if release.declared.defaults.varies_by_call(side.name) else None

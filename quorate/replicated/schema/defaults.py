@@ -77,24 +77,24 @@ class Defaults:
         notice that such a default has replaced a constant."""
         self._files = files
         self._stored_names = {class_of(record): names for record, names in renames}
-        of_class = [(place, default, None) for place, default in plain.items()]  # These never have a factory.
-        for place, default, factory in (*of_class, *defaults_in_records(described, renames)):
-            if place in varying:
-                self.known[place] = COMPUTED
+        of_class = [(location, default, None) for location, default in plain.items()]  # These never have a factory.
+        for location, default, factory in (*of_class, *defaults_in_records(described, renames)):
+            if location in varying:
+                self.known[location] = COMPUTED
             elif factory is None and self._is_made_at_start(default):
-                self.known[place], self._made_at_start[place] = COMPUTED, self._tree_of(default)
+                self.known[location], self._made_at_start[location] = COMPUTED, self._tree_of(default)
             elif factory is None:
                 tree = self._tree_of(default)
-                self.known[place] = self._without_generated(tree) if any(map(is_record, nested(default))) else tree
+                self.known[location] = self._without_generated(tree) if any(map(is_record, nested(default))) else tree
             elif factory in (*SCALARS, *COLLECTIONS):
-                self.known[place] = self._tree_of(factory())
+                self.known[location] = self._tree_of(factory())
             else:
-                self.factories[place] = factory
+                self.factories[location] = factory
 
-    def __contains__(self, place: str) -> bool:
-        return place in self.known or place in self.factories
+    def __contains__(self, location: str) -> bool:
+        return location in self.known or location in self.factories
 
-    def is_still(self, place: str, old: Any, *, has_records: bool, is_sorted: bool, is_dict: bool = False) -> bool:
+    def is_still(self, location: str, old: Any, *, has_records: bool, is_sorted: bool, is_dict: bool = False) -> bool:
         """Whether a default still equals the recorded value `old`. A factory that still gives it is called only once.
 
         has_records: whether dicts in the value may be records, which can gain or lose fields without counting as
@@ -102,17 +102,17 @@ class Defaults:
         is_sorted: whether `old` may have been sorted before it was recorded, as Quorate 0.11.0 did with some lists.
         is_dict: whether the default is itself no record, so that its keys count even if it has records inside.
         """
-        is_factory = place in self.factories
+        is_factory = location in self.factories
         if is_factory:
-            new = self._first_value(place)
+            new = self._first_value(location)
         else:
-            new = self._made_at_start.get(place, self.known[place])
+            new = self._made_at_start.get(location, self.known[location])
         if new == COMPUTED:
             # The factory has raised, or the default has no JSON or is declared to vary. With nothing to compare, it
             # passes. The exception is a factory that needs the record's other fields, because its value depends on the
             # row, whereas `old` was the same for all rows. The signature alone would not show that, because a decorator
             # may supply the arguments.
-            return not (is_factory and takes_other_fields(self.factories[place]))
+            return not (is_factory and takes_other_fields(self.factories[location]))
         if is_same(old, new, has_records=has_records, is_dict=is_dict):
             return True
         # The order of `list(SOME_SET)` differs between processes.
@@ -121,24 +121,24 @@ class Defaults:
             return True
         # The default has changed. If its factory varies, `recorded` must give COMPUTED and not the first value, so we
         # have `value` find that out.
-        self.value(place)
+        self.value(location)
         return False
 
-    def value(self, place: str) -> Any:
+    def value(self, location: str) -> Any:
         """The value of a default, or COMPUTED. A factory is called until it is clear whether its value varies."""
-        if place not in self.known:
-            first = self._first_value(place)
-            self.known[place] = COMPUTED if self._varies(place, first) else first
-        return self.known[place]
+        if location not in self.known:
+            first = self._first_value(location)
+            self.known[location] = COMPUTED if self._varies(location, first) else first
+        return self.known[location]
 
-    def varies_by_call(self, place: str) -> bool:
+    def varies_by_call(self, location: str) -> bool:
         """Whether a factory gives a new value at each call.
 
         A factory that raises when it is called alone does not count. It usually needs the record's other fields, and
         then gives the same value for the same row.
         """
-        has_failed = self._first_value(place) == COMPUTED
-        return not has_failed and bool(self.value(place) == COMPUTED)
+        has_failed = self._first_value(location) == COMPUTED
+        return not has_failed and bool(self.value(location) == COMPUTED)
 
     def recorded(self) -> dict[str, Any]:
         """Return the values for the registry.
@@ -147,9 +147,9 @@ class Defaults:
         a default may be stored nowhere else, whereas a record's default usually ends up in the rows anyway.
         """
         trees = self._first_values | self.known
-        for place in trees:
-            if "." not in place:
-                trees[place] = redacted(trees[place], self.is_public, LONG_DIGEST)
+        for location in trees:
+            if "." not in location:
+                trees[location] = redacted(trees[location], self.is_public, LONG_DIGEST)
         return trees
 
     def is_public(self, leaf: Any) -> bool:
@@ -169,28 +169,28 @@ class Defaults:
         """
         return all(isinstance(item, str) for item in items) and not self._files.spells_out(items)
 
-    def _first_value(self, place: str) -> Any:
+    def _first_value(self, location: str) -> Any:
         """The tree from a factory's first call, or COMPUTED if that has raised or its value has no JSON."""
-        if place not in self._first_values:
-            self._first_values[place] = self._call(place)
-        return self._first_values[place]
+        if location not in self._first_values:
+            self._first_values[location] = self._call(location)
+        return self._first_values[location]
 
-    def _varies(self, place: str, first: Any) -> bool:
+    def _varies(self, location: str, first: Any) -> bool:
         """Whether a factory's values differ, as far as a few more calls show. first: the value of its first call."""
         # Further calls would not expose a factory such as `date.today`, so we go by the look of its value.
         if may_be_from_clock(first, self._files):
             return True
         until = time.monotonic() + _FACTORY_S
         for _ in range(_FACTORY_CALLS_MAX - 1):
-            if self._call(place) != first:
+            if self._call(location) != first:
                 return True
             if time.monotonic() > until:
                 break
         return False
 
-    def _call(self, place: str) -> Any:
+    def _call(self, location: str) -> Any:
         try:
-            return self._tree_of(self.factories[place]())
+            return self._tree_of(self.factories[location]())
         except Exception:  # A record's own code may raise anything.
             return COMPUTED
 

@@ -16,9 +16,9 @@ from collections.abc import Iterator
 
 from quorate.replicated.encoding.shapes import RecordShape
 from quorate.replicated.schema.diff import compare
+from quorate.replicated.schema.field_pairs import ShapeField, declares
 from quorate.replicated.schema.findings import IF_REMOVED, Harm, SchemaFinding
 from quorate.replicated.schema.new_release import NewRelease
-from quorate.replicated.schema.places import Place, declares
 from quorate.replicated.schema.read_check import likely_new_name
 from quorate.replicated.schema.risks import SchemaRisk
 from quorate.replicated.schema.row_predicates import any_row
@@ -32,9 +32,9 @@ def gone_field_risks(release: NewRelease) -> Iterator[SchemaRisk]:
     row after we have looked.
     """
     all_added, replaced = release.added_fields(), set[str]()
-    for old, new in release.places:
+    for old, new in release.field_pairs:
         # Only a new field in the same table can replace it. `table` is `field`, but "" for the class's own fields.
-        added = [place for place in all_added if place.table == new.table]
+        added = [side for side in all_added if side.table == new.table]
         if not new.type and added and not _is_dropped(release, new):
             new_name = likely_new_name(old.key, RecordShape(old.siblings), RecordShape(new.siblings))
             if not _only_lags_behind(release, new, new_name, added):
@@ -50,15 +50,15 @@ def gone_field_risks(release: NewRelease) -> Iterator[SchemaRisk]:
             yield SchemaRisk(finding._replace(advice=advice), finding.path.partition(".")[0], is_certain=True)
 
 
-def _only_lags_behind(release: NewRelease, gone: Place, new_name: str | None, added: list[Place]) -> bool:
+def _only_lags_behind(release: NewRelease, gone: ShapeField, new_name: str | None, added: list[ShapeField]) -> bool:
     """Whether this is another program, whose "new" fields are only those that the application has removed.
 
     A report that never writes has no entry, so each of its restarts gets here. But a renamed class may also give a
     removed field's name to another field, which we suspect if there is a similar one for each that is gone.
     """
-    if release.is_same_class or not all(release.has_had(place.path) for place in added):
+    if release.is_same_class or not all(release.has_had(side.path) for side in added):
         return False
-    gone_count = sum(not place.type and place.table == gone.table for _, place in release.places)
+    gone_count = sum(not side.type and side.table == gone.table for _, side in release.field_pairs)
     return not new_name or len(added) < gone_count
 
 
@@ -73,18 +73,18 @@ def _if_second_service(release: NewRelease, path: str) -> str:
     )
 
 
-def _is_dropped(release: NewRelease, place: Place) -> bool:
-    if place.record:
-        return (place.record, place.key) in release.shape.dropped_in(place.field)
-    return place.key in release.shape.dropped
+def _is_dropped(release: NewRelease, side: ShapeField) -> bool:
+    if side.record:
+        return (side.record, side.key) in release.shape.dropped_in(side.field)
+    return side.key in release.shape.dropped
 
 
-def _replacement(release: NewRelease, gone: Place, new_name: str | None, added: list[Place]) -> SchemaFinding:
+def _replacement(release: NewRelease, gone: ShapeField, new_name: str | None, added: list[ShapeField]) -> SchemaFinding:
     """Make the finding for a field that is gone while others are new. new_name: its likely new name, if any."""
 
-    def change(places: list[Place]) -> str:
+    def change(sides: list[ShapeField]) -> str:
         # The text names the new fields of the same record, or else all new fields by their paths.
-        names = [place.key for place in places if place.record == gone.record] or [place.path for place in places]
+        names = [side.key for side in sides if side.record == gone.record] or [side.path for side in sides]
         return f"the field is gone, and {', '.join(sorted(names))} is new"
 
     advice = f"{IF_REMOVED}; otherwise keep its name in the store with stored_as="
@@ -94,7 +94,7 @@ def _replacement(release: NewRelease, gone: Place, new_name: str | None, added: 
     if release.last.program == release.own.program:
         advice = f"{_if_second_service(release, gone.path)}; {advice}"
     # 0.11.0 named only the fields that had never existed, and the id that it made from that text must still work.
-    never_seen = [place for place in added if not release.has_had(place.path)]
+    never_seen = [side for side in added if not release.has_had(side.path)]
     return SchemaFinding(gone.path, Harm.HIDES, change(added), advice, former_change=change(never_seen))
 
 
@@ -106,13 +106,13 @@ def returning_field_risks(release: NewRelease) -> Iterator[SchemaRisk]:
     """
     if not release.is_same_class:
         return
-    for place in (place for place in release.added_fields() if release.has_had(place.path)):
-        advice = f'unless you renamed another field to it, add stored_as={{"{place.path}": "{place.key}_2"}}'
-        if place.key.isdecimal():
+    for side in (side for side in release.added_fields() if release.has_had(side.path)):
+        advice = f'unless you renamed another field to it, add stored_as={{"{side.path}": "{side.key}_2"}}'
+        if side.key.isdecimal():
             advice = (
                 "put a field such as `unused: Any = None` at this position of the array, accept this for it, and add "
                 "the new one after it"
             )
-        finding = SchemaFinding(place.path, Harm.MEANING, "a removed field has left values here", advice)
+        finding = SchemaFinding(side.path, Harm.MEANING, "a removed field has left values here", advice)
         # For a field of the class itself, anything that is still stored under that name confirms the risk.
-        yield SchemaRisk(finding, place.field, release.predicates(place.path).has_field if place.record else any_row)
+        yield SchemaRisk(finding, side.field, release.predicates(side.path).has_field if side.record else any_row)

@@ -6,12 +6,12 @@ next class:
 
 - `last` is A. The rules mainly compare the class with that release.
 - `undone` is [B], and `other_programs` is [S]. Their rows may be in the store too, so some rules also look at them.
-- `places` pairs each field of A with the same field of the class (places.py).
+- `field_pairs` pairs each field of A with the same field of the class (field_pairs.py).
 """
 
 from quorate.replicated.encoding.shapes import Shape
 from quorate.replicated.schema.class_schema import ClassSchema
-from quorate.replicated.schema.places import Place, declares, paired_places
+from quorate.replicated.schema.field_pairs import ShapeField, declares, paired_fields
 from quorate.replicated.schema.registration import same_release
 from quorate.replicated.schema.registry import Registry, SchemaVersion
 from quorate.replicated.schema.row_predicates import RowPredicates
@@ -45,16 +45,16 @@ class NewRelease:
         """The last release of each other program, whose rows may be there too."""
         self._removed = registry.removed_by(self.last)
         """The paths of the fields that the last release, or one before it, has removed."""
-        self.places = [*paired_places(self.last.shape, self.shape)]
+        self.field_pairs = [*paired_fields(self.last.shape, self.shape)]
         """Each field that the last release or this class has, as a pair of `old` and `new`."""
 
     def predicates(self, path: str) -> RowPredicates:
         """The predicates that look at this path in a stored row."""
         return RowPredicates(self.shape, path, self.declared.codecs[path.partition(".")[0]])
 
-    def common_fields(self, version: SchemaVersion) -> list[tuple[Place, Place]]:
+    def common_fields(self, version: SchemaVersion) -> list[tuple[ShapeField, ShapeField]]:
         """The fields that both a version and this class have."""
-        pairs = self.places if version is self.last else paired_places(version.shape, self.shape)
+        pairs = self.field_pairs if version is self.last else paired_fields(version.shape, self.shape)
         return [(old, new) for old, new in pairs if old.type and new.type]
 
     def has_had(self, path: str) -> bool:
@@ -62,7 +62,7 @@ class NewRelease:
         entries = self.registry.entries
         return any(declares(entry.shape, path) or path in (*entry.removed, *entry.shape.dropped) for entry in entries)
 
-    def has_edited_filler(self, old: Place, new: Place) -> bool | None:
+    def has_edited_filler(self, old: ShapeField, new: ShapeField) -> bool | None:
         """Whether the code that may have filled in a field for the last release is edited or gone.
 
         This is None if there was none, or if we cannot tell because Python has changed or Quorate has not recorded it.
@@ -74,10 +74,10 @@ class NewRelease:
             return None
         return then.fillers[old.name] != now.fillers.get(new.name)
 
-    def added_fields(self) -> list[Place]:
+    def added_fields(self) -> list[ShapeField]:
         """The new fields. One is not new if an undone release or another program has it."""
         added = []
-        for old, new in self.places:
+        for old, new in self.field_pairs:
             others = [*self.undone]
             # A field that this program has removed is new again, even if another program has never stopped using it.
             if new.path not in self._removed:
@@ -86,14 +86,14 @@ class NewRelease:
                 added.append(new)
         return added
 
-    def _has_same_field(self, other: Shape, place: Place) -> bool:
+    def _has_same_field(self, other: Shape, side: ShapeField) -> bool:
         """Whether another shape has a field of this class.
 
         In a record that is stored as an array, a field's key is only its position, which may have held another field.
         So there the name in Python must match too. `positions` has those names, and is None for any other record.
         """
-        own_names = self.shape.records[place.record].positions if place.record else None
+        own_names = self.shape.records[side.record].positions if side.record else None
         if own_names is None:
-            return declares(other, place.path)
-        name = own_names[int(place.key)]
-        return any(other.records[record].place_of(name) == place.key for record in other.holders(place.path))
+            return declares(other, side.path)
+        name = own_names[int(side.key)]
+        return any(other.records[record].key_of(name) == side.key for record in other.holders(side.path))

@@ -210,7 +210,7 @@ class ReadCheck:
 def _moved_fields(old: RecordShape, new: RecordShape, path: str) -> Iterator[SchemaFinding]:
     """Yield a finding for each field that has moved within an array, because it would silently get another's value."""
     for position, name in enumerate(old.positions or ()):
-        new_position = new.place_of(name)  # This returns the name itself if the new record has no such field.
+        new_position = new.key_of(name)  # This returns the name itself if the new record has no such field.
         if new_position not in (name, str(position)):
             change = f"{name} has moved to position {new_position}"
             advice = "keep the order of the fields, because this record is stored as an array"

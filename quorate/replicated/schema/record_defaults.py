@@ -51,7 +51,7 @@ def stored_keys(described: ShapeBuilder, renames: Renames, annotation: Any, name
         # Three things can stand between a field's name in Python and its key in the shape: a Struct may rename it,
         # `stored_as=` may rename that, and a record that is stored as an array has only the field's position.
         encoded = encoded_names.get(attribute, attribute)
-        keys[attribute] = record.place_of(stored_names.get(encoded, encoded))
+        keys[attribute] = record.key_of(stored_names.get(encoded, encoded))
     # A field that Pydantic excludes is never stored, and so is not in the shape.
     return {attribute: key for attribute, key in keys.items() if key in record.fields}
 

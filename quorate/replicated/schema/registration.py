@@ -30,7 +30,7 @@ from quorate.errors import Conflict
 from quorate.internals import plain_store
 from quorate.replicated.schema.class_schema import ClassSchema
 from quorate.replicated.schema.default_values import COMPUTED
-from quorate.replicated.schema.places import declares, removed_paths
+from quorate.replicated.schema.field_pairs import declares, removed_paths
 from quorate.replicated.schema.registry import Registry, SchemaVersion
 
 _SOURCE_DIGESTS_MAX: Final = 100
@@ -48,7 +48,7 @@ def served_as(declared: ClassSchema, registry: Registry) -> SchemaVersion | None
     """Return the class's entry if this very release has served before, so that this is a restart or a rollback."""
     # `looks_like` compares the fields, the members and the indexes, but not the defaults. The latest entry comes
     # first.
-    similar = [entry for entry in reversed(registry.in_turns) if entry.looks_like(declared.entry)]
+    similar = [entry for entry in reversed(registry.in_serving_order) if entry.looks_like(declared.entry)]
     for entry in similar:
         if declared.files.digest in entry.codes:  # Those are the digests of the releases that have served as it.
             return entry
@@ -76,15 +76,15 @@ def _has_defaults_of(declared: ClassSchema, entry: SchemaVersion) -> bool:
     # `is_sorted` overlooks the order.
     is_of_old_quorate = not entry.reads
     has_other_names = is_of_old_quorate and bool(declared.renames)
-    for place, old in recorded.defaults.items():
-        if old == COMPUTED or place not in declared.defaults:
+    for location, old in recorded.defaults.items():
+        if old == COMPUTED or location not in declared.defaults:
             continue
-        has_become_factory = place in declared.defaults.factories and place not in recorded.factories
+        has_become_factory = location in declared.defaults.factories and location not in recorded.factories
         if has_become_factory and not is_of_old_quorate:
             # We count that as a change without calling the factory, which may be slow or have side effects. The
             # check of the rows calls it later, if any row needs its value.
             return False
-        if not declared.defaults.is_still(place, old, has_records=has_other_names, is_sorted=is_of_old_quorate):
+        if not declared.defaults.is_still(location, old, has_records=has_other_names, is_sorted=is_of_old_quorate):
             return False
     return True
 
@@ -154,14 +154,14 @@ def _defaults_for(declared: ClassSchema, old: SchemaVersion, registry: Registry)
     meanwhile have left out of its rows. Those rows now read the default, so the next release has to know its value.
     """
     recorded = old.reads.defaults if old.reads else {}
-    kept = {place: recorded[place] for place in declared.defaults.factories if place in recorded}
+    kept = {location: recorded[location] for location in declared.defaults.factories if location in recorded}
     # These are the records of the versions that may have written rows since this entry last served. An entry
     # without `reads` has no turn that would tell, so all versions count then.
     writers = [entry.shape.records for entry in registry.entries if entry.turn > old.turn or not old.reads]
-    for place in declared.defaults.factories.keys() - kept:
-        record, _, key = place.rpartition(".")
+    for location in declared.defaults.factories.keys() - kept:
+        record, _, key = location.rpartition(".")
         if any(record in records and key not in records[record].fields for records in writers):
-            declared.defaults.value(place)  # This calls the factory, so that `recorded` has its value.
+            declared.defaults.value(location)  # This calls the factory, so that `recorded` has its value.
     return kept | declared.defaults.recorded()
 
 

@@ -30,7 +30,7 @@ from quorate.replicated.encoding.json_trees import canonical
 from quorate.replicated.encoding.missed_rows import missed_rows
 from quorate.replicated.encoding.shapes import Shape, Type
 from quorate.replicated.encoding.values import ValueCodec, to_json
-from quorate.replicated.schema.places import Place
+from quorate.replicated.schema.field_pairs import ShapeField
 from storage.kv.messages.index_entries import tree_of
 from storage.kv.messages.row_keys import SEPARATOR
 
@@ -167,7 +167,7 @@ class RowPredicates(ShapePredicates):
         """Whether the class cannot read the row, and none of the other predicates explains that."""
         return _rewritten(self._codec, raw) is None and not any(test(key, raw) for test in other_causes)
 
-    def is_converted(self, defaults: list[tuple[Place, Any]], _key: str | None, raw: bytes) -> bool:
+    def is_converted(self, defaults: list[tuple[ShapeField, Any]], _key: str | None, raw: bytes) -> bool:
         """Whether the class reads some value of the row as another one, as a validator that lowers the case does.
 
         defaults: the defaults that have not changed. If the row lacks such a field, it must read that default.
@@ -182,9 +182,9 @@ class RowPredicates(ShapePredicates):
         again = tree_of(self._codec.rewritten(raw))
         return self._has_changed_value(defaults, tree_of(raw), _stable_part(tree_of(read), again))
 
-    def converted_fields(self, defaults: list[tuple[Place, Any]], raw: bytes) -> list[str]:
+    def converted_fields(self, defaults: list[tuple[ShapeField, Any]], raw: bytes) -> list[str]:
         """The innermost fields that the class reads with other values. The arguments are as for `is_converted`."""
-        kind, given = self._field.of[-1], {place.name: default for place, default in defaults}
+        kind, given = self._field.of[-1], {side.name: default for side, default in defaults}
         stored = tree_of(raw)
         read = _stable_part(tree_of(self._codec.rewritten(raw)), tree_of(self._codec.rewritten(raw)))
         found = set[str]()
@@ -214,13 +214,13 @@ class RowPredicates(ShapePredicates):
             return False
         return missed.report(raw, self._codec.decode(raw, ""))  # This also logs a warning for each such index.
 
-    def _has_changed_value(self, defaults: list[tuple[Place, Any]], stored: Any, read: Any) -> bool:
+    def _has_changed_value(self, defaults: list[tuple[ShapeField, Any]], stored: Any, read: Any) -> bool:
         """Whether a field that the row lacks is read as another value than its default, or a stored value differs."""
-        for place, default in defaults:
-            stored_records = records_in(self._shape, self._field.of[-1], stored, place.record)
-            read_records = records_in(self._shape, self._field.of[-1], read, place.record)
+        for side, default in defaults:
+            stored_records = records_in(self._shape, self._field.of[-1], stored, side.record)
+            read_records = records_in(self._shape, self._field.of[-1], read, side.record)
             for before, after in zip(stored_records, read_records, strict=False):
-                if place.key not in before and self._differs(default, after.get(place.key, _ABSENT)):
+                if side.key not in before and self._differs(default, after.get(side.key, _ABSENT)):
                     return True
         return self._differs(stored, read)
 

@@ -11,7 +11,7 @@ predicate that tries the class on the stored rows. The text of a finding's `chan
 have in `accept=`, so it must never be reworded.
 
 `release.last` is the release that the class is compared with, and `release.own` describes the class in the same form.
-`old` and `new` are one field as those two see it (places.py).
+`old` and `new` are one field as those two see it (field_pairs.py).
 """
 
 from collections.abc import Iterator
@@ -21,9 +21,9 @@ from typing import Any, Final
 from quorate.replicated.encoding.index_layout import IndexLayout
 from quorate.replicated.encoding.stored_forms import is_converted
 from quorate.replicated.schema.default_values import COMPUTED, has_digests
+from quorate.replicated.schema.field_pairs import ShapeField
 from quorate.replicated.schema.findings import Harm, SchemaFinding, repair_advice
 from quorate.replicated.schema.new_release import NewRelease
-from quorate.replicated.schema.places import Place
 from quorate.replicated.schema.pydantic_options import aliases_of
 from quorate.replicated.schema.registry import parts_of
 from quorate.replicated.schema.risks import SchemaRisk
@@ -69,14 +69,14 @@ def _has_new_validators(release: NewRelease, field: str) -> bool:
     old_records, new_records = release.last.shape.records, release.shape.records
     forbids_more = any(
         new_records[new.record].forbids_unknown > old_records[old.record].forbids_unknown
-        for old, new in release.places
+        for old, new in release.field_pairs
         if new.table == field
     )
     is_same = release.own.has_same_code(field, release.last, field)
     return not is_same or forbids_more or field in release.own.fields_with_other_options(release.last)
 
 
-def _unchanged_defaults(release: NewRelease, field: str) -> list[tuple[Place, Any]]:
+def _unchanged_defaults(release: NewRelease, field: str) -> list[tuple[ShapeField, Any]]:
     """Return the defaults in a field's records that are the same as in the last release.
 
     If a row that lacks such a field reads another value there, a validator has changed it. A field that was filled in
@@ -90,14 +90,14 @@ def _unchanged_defaults(release: NewRelease, field: str) -> list[tuple[Place, An
         is_comparable = COMPUTED not in str(default) and not has_digests(default)
         if new.table == field and is_unchanged and is_comparable and release.has_edited_filler(old, new) is None:
             found.append((new, default))
-    return [(place, default) for place, default in found if not _has_stored_form(release, place)]
+    return [(side, default) for side, default in found if not _has_stored_form(release, side)]
 
 
-def _has_stored_form(release: NewRelease, place: Place) -> bool:
+def _has_stored_form(release: NewRelease, side: ShapeField) -> bool:
     """Whether Pydantic writes a field in another form than that in which its default is recorded."""
-    record = release.declared.records[place.record]
-    is_serialized = hasattr(record, "model_dump") and is_converted(record, place.key)
-    return is_serialized or place.name in release.own.text_bytes
+    record = release.declared.records[side.record]
+    is_serialized = hasattr(record, "model_dump") and is_converted(record, side.key)
+    return is_serialized or side.name in release.own.text_bytes
 
 
 def ignored_conversion_risks(release: NewRelease) -> Iterator[SchemaRisk]:
@@ -106,7 +106,7 @@ def ignored_conversion_risks(release: NewRelease) -> Iterator[SchemaRisk]:
     Neither has any effect when a row is read, so a row that lacks the field would read its default.
     """
     declared = release.declared
-    for old, new in release.places:
+    for old, new in release.field_pairs:
         if not (release.is_same_class and new.type and new.name in declared.attributes):
             continue
         (cls, attribute), lacks = declared.attributes[new.name], release.predicates(new.path).lacks_field
@@ -177,7 +177,7 @@ def _has_new_indexed_values(release: NewRelease, table: str, records: list[str],
     """
     keys = {str(part.name) for part in layout.definition.parts}
     is_new_index = not release.last.has_index(table, parts_of(layout.definition))
-    for old, new in release.places:
+    for old, new in release.field_pairs:
         if new.record in records and new.key in keys:
             has_new_type = old.type is not None and old.type != new.type
             if has_new_type or (is_new_index and new.name in release.declared.defaults.factories):

@@ -14,9 +14,9 @@ from dataclasses import is_dataclass
 from functools import partial
 
 from quorate.replicated.schema.diff import compare
+from quorate.replicated.schema.field_pairs import declares
 from quorate.replicated.schema.findings import MIGRATE, Harm, SchemaFinding
 from quorate.replicated.schema.new_release import NewRelease
-from quorate.replicated.schema.places import declares
 from quorate.replicated.schema.read_check import newly_required
 from quorate.replicated.schema.risks import SchemaRisk
 from quorate.replicated.schema.row_predicates import RowPredicate, any_row
@@ -46,7 +46,7 @@ def type_risks(release: NewRelease) -> Iterator[SchemaRisk]:
 def _required_by_pydantic(release: NewRelease) -> Iterator[SchemaFinding]:
     """A dataclass gains `size: int = pydantic.Field(gt=0)`. Its shape, a stored format, takes that for a default."""
     declared, last = release.declared, release.last.facts
-    for old, new in release.places:
+    for old, new in release.field_pairs:
         if new.type and is_dataclass(declared.records.get(new.record)) and new.name not in declared.defaults:
             may_lack = not old.type or old.name in last.defaults or old.name in last.factories
             if may_lack and new.key not in release.shape.records[new.record].required:

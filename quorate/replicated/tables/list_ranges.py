@@ -50,25 +50,25 @@ class ListRange:
             return None
         return cls(index, whole)
 
-    def place(self, sort_keys: Iterable[str]) -> str | None:
+    def first_in_range(self, sort_keys: Iterable[str]) -> str | None:
         """The place of a row with these sort keys; None if the row is not in the range."""
         start, end = self._whole
         return min((sort_key for sort_key in sort_keys if start <= sort_key < end), default=None)
 
     def is_on_page(self, span: Range, sort_keys: Iterable[str]) -> bool:
         """Whether a row with these sort keys has its place in `span`, the part of the range after a page's `after=`."""
-        place = self.place(sort_keys)
-        return place is not None and span[0] <= place < span[1]
+        first = self.first_in_range(sort_keys)
+        return first is not None and span[0] <= first < span[1]
 
     def once(self, entries: Iterable[tuple[str, str, bytes]]) -> Iterator[tuple[str, str, bytes]]:
         """Yield each row only at its place. Each of `entries` is a sort key, with the key and the JSON of its row."""
-        places: dict[str, str | None] = {}
+        firsts: dict[str, str | None] = {}
         for sort_key, key, raw in entries:
-            place = places.get(key)
-            if place is None:
+            first = firsts.get(key)
+            if first is None:
                 sort_keys = self._index.sort_keys(key, raw)
-                place = self.place(sort_keys)
+                first = self.first_in_range(sort_keys)
                 if len(sort_keys) > _FEW_ENTRIES:
-                    places[key] = place
-            if sort_key == place:
+                    firsts[key] = first
+            if sort_key == first:
                 yield sort_key, key, raw

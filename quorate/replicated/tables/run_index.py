@@ -182,13 +182,13 @@ class RunIndex:
         for key in suspects:
             value, now = values[key], self.value_at(key)
             if now is not value and differs(now, value):
-                self.place(key)
+                self.reindex(key)
         for key in self.rows.keys_after(self._rows_seen):
             self._rows_seen += 1
             if key not in values and key.startswith(table):
-                self.place(key)
+                self.reindex(key)
 
-    def place(self, key: str) -> None:
+    def reindex(self, key: str) -> None:
         """Move one of the run's rows to the sort key of its present value."""
         value = self.values[key] = self.value_at(key)
         self.own.set(key, self.entries_of(key, value))
@@ -303,8 +303,8 @@ class RunIndex:
         own, others = self._open_sources(span, reverse=reverse, wanted=wanted)
         # A row comes only once, at its *place*, which is the lowest of its sort keys in the whole range. We pick that
         # for the own rows here, and `listed.once` does it for the store's rows.
-        places = {key: listed.place(self.own.sort_keys[key]) for key in {key for _, key, _ in own}}
-        own = [(sort_key, key, raw) for sort_key, key, raw in own if sort_key == places[key]]
+        firsts = {key: listed.first_in_range(self.own.sort_keys[key]) for key in {key for _, key, _ in own}}
+        own = [(sort_key, key, raw) for sort_key, key, raw in own if sort_key == firsts[key]]
         run = rows.reader()
         for _, key, raw in merge(listed.once(others), own, reverse=reverse):
             # As in `_merged`, the loop's body may have changed a row, so that its place has left the span.

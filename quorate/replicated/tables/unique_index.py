@@ -124,9 +124,9 @@ class UniqueRunIndex(RunIndex):
         if unchecked:
             self.check({key: self.rows.value(key) for key in unchecked})
 
-    def place(self, key: str) -> None:
+    def reindex(self, key: str) -> None:
         """Move a row that has changed, which then has to be checked again."""
-        super().place(key)
+        super().reindex(key)
         self._known_unique.discard(key)
 
     def forget(self, key: str) -> None:

@@ -11,8 +11,8 @@ To collect values takes time, so we add the sources one by one, and only while t
 1. The arguments.
 2. The rows: those that the run has decoded, those in the pages of its scans, and those that earlier predictions have
    fetched.
-3. The method's local variables. Only `places_in_loop` goes this far. It serves a loop that makes a lookup, a scan or a
-   count in each pass, such as `for email in emails: by_email.find(email)`.
+3. The method's local variables. Only `positions_in_loop` goes this far. It serves a loop that makes a lookup, a scan or
+   a count in each pass, such as `for email in emails: by_email.find(email)`.
 
 The method may never use a value that we come across, so we look only at what is stored in it. That is why we avoid
 `isinstance`, which would evaluate a lazy proxy such as Django's `request.user`, and `getattr`, which would make
@@ -35,7 +35,7 @@ from uuid import UUID
 from quorate.replicated.encoding.layout import KeyCodec
 from quorate.replicated.encoding.values import ValueCodec, field_names
 from quorate.replicated.transactions.index_reads import StoredIndex
-from quorate.replicated.transactions.loops import Places, in_step
+from quorate.replicated.transactions.loops import Positions, in_step
 from quorate.replicated.transactions.read_requests import ReadRequest, next_page
 from quorate.replicated.transactions.transaction import Transaction
 from quorate.replicated.transactions.working_set import WorkingSet
@@ -155,7 +155,7 @@ class Columns:
             return self._search(value)
         return found
 
-    def places_in_loop(self, variables: Variables, reach: int, value: Any, previous: Any) -> Places:
+    def positions_in_loop(self, variables: Variables, reach: int, value: Any, previous: Any) -> Positions:
         """Return the places along which a loop may be going, if its last two passes had `previous` and then `value`.
 
         `in_step` keeps the places at which `value` directly follows `previous`. We stop at the cheapest source that
@@ -164,27 +164,27 @@ class Columns:
         reach: how many further values the caller will prefetch.
         """
         # 1. The loop is in step with a long column that we have already, as in `for day in days` over an argument.
-        places = self._places(value)
-        if any(len(column) - index > _LONG_WALK for column, index in in_step(places, previous)):
-            return places
+        positions = self._positions(value)
+        if any(len(column) - index > _LONG_WALK for column, index in in_step(positions, previous)):
+            return positions
         # 2. The loop follows a list in a row, as in `for day in self.trips[name].days`. If no argument or row has the
         # value in a list, the method may have computed it, as in `days = [parse(text) for text in texts]`.
         self._add_rows()
         is_in_a_list = any(len(self.by_name[name]) > 1 for name, _ in self.find(value))
         if not is_in_a_list:
             self._add_variables(variables)
-        places = self._places(value)
+        positions = self._positions(value)
         # We need no list that is in step if the value has not moved, as that of an outer loop, or if the columns are so
         # short that all their values are fetched anyway.
-        is_all_taken = all(len(column) <= reach for column, _ in places)
-        if previous == value or is_all_taken or in_step(places, previous):
-            return places
+        is_all_taken = all(len(column) <= reach for column, _ in positions)
+        if previous == value or is_all_taken or in_step(positions, previous):
+            return positions
         # 3. The loop jumps about in a long list. It may be going through a selection in a variable, such as
         # `weekends = [day for day in days if day.weekday() > 4]`. If no variable fits, the long list has to do.
         self._add_variables(variables)
-        return in_step(self._places(value), previous) or places
+        return in_step(self._positions(value), previous) or positions
 
-    def _places(self, value: Any) -> Places:
+    def _positions(self, value: Any) -> Positions:
         return [(self.by_name[name], index) for name, index in self._search(value)]
 
     def _search(self, value: Any) -> list[tuple[Hashable, int]]:

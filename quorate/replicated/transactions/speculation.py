@@ -92,7 +92,7 @@ class Speculation:
     prefetched: tuple[Prefetched, ...] = ()
     """What the runs of this call have lately had prefetched."""
     _budgets: dict[Hashable, PrefetchBudget] | None = None
-    """What `budgets_by_place` returns."""
+    """What `budgets_by_call_site` returns."""
     _guess_uses = 0
     """How often the method has looked at a guessed key."""
     _must_fetch_lookups = False
@@ -123,8 +123,8 @@ class Speculation:
             # the same up to here and yet lacks keys again, the place generates them. The fetched ones show whether such
             # keys tend to exist.
             earlier_confidence, earlier_keys = self._earlier_declined
-            is_same_place = earlier_confidence is confidence
-            if is_same_place and all(map(working_set.knows, earlier_keys)) and self.repeats_earlier_run(run):
+            is_same_call_site = earlier_confidence is confidence
+            if is_same_call_site and all(map(working_set.knows, earlier_keys)) and self.repeats_earlier_run(run):
                 if any(map(working_set.exists, earlier_keys)):
                     confidence.lose()
                 else:
@@ -226,7 +226,7 @@ class Speculation:
             return None
         return [*run.read.values()], ranges, self.revision if ranges else None
 
-    def budgets_by_place(self) -> dict[Hashable, PrefetchBudget]:
+    def budgets_by_call_site(self) -> dict[Hashable, PrefetchBudget]:
         """How the predictions have fared for each loop of this call."""
         if self._budgets is None:
             self._budgets = {}

@@ -63,13 +63,13 @@ class StoreSource:
 
     def get(self, key: str) -> bytes | None:
         """The value of a key, or None."""
-        record = self.store.keyspace.stored(key_bytes(key))
-        return record and value_of(record)
+        stored = self.store.keyspace.stored(key_bytes(key))
+        return stored and value_of(stored)
 
     def page(self, start: str, end: str, reverse: bool, limit: int, /) -> Rows:
         """The first rows of a range, and whether more follow."""
         pairs = self.store.keyspace.pairs((key_bytes(start), key_bytes(end)), reverse=reverse)
-        rows = [(key_text(key), value_of(record)) for key, record in islice(pairs, limit)]
+        rows = [(key_text(key), value_of(stored)) for key, stored in islice(pairs, limit)]
         return rows, next(pairs, None) is not None
 
     def count(self, start: str, end: str) -> int:

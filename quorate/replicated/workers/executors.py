@@ -31,7 +31,7 @@ from time import monotonic
 from typing import Any, TypeAlias
 
 from quorate.replicated.calls.client_loop import call_soon
-from quorate.replicated.workers.failures import drop_frames
+from quorate.replicated.workers.failures import drop_stack_frames
 from quorate.replicated.workers.handler_threads import HandlerThreads, Inbox, OwnLoop
 from quorate.replicated.workers.jobs import ClaimedJob, Result
 from quorate.replicated.workers.overdue import timed_runs
@@ -108,7 +108,7 @@ class HandlerExecutor:
                 done.set_result(result)
             elif result[1] is not None:
                 # A time limit or a stop has cancelled `done`. Nobody gets this error, so free what its traceback keeps.
-                drop_frames(result[1])
+                drop_stack_frames(result[1])
 
         try:
             inbox = self._last = None if self._is_green else self.threads.take(self._last, self.start_thread)

@@ -83,7 +83,7 @@ class RetryPolicy:
                 return ClaimOutcome(job.claim, "give_back")
             return self.failure(job, error)
         finally:
-            drop_frames(error)  # The error has been dealt with, so free the handler's variables in its traceback.
+            drop_stack_frames(error)  # The error has been dealt with, so free the handler's variables in its traceback.
 
     async def _has_met_restore(self, job: ClaimedJob, causes: list[BaseException]) -> bool:
         """Whether the job has run out of time because its own instance, or one that it has called, is closed."""
@@ -166,7 +166,7 @@ def is_from_exit(error: BaseException) -> bool:
     return isinstance(error, asyncio.CancelledError) or (isinstance(error, RuntimeError) and PYTHON_EXITS in str(error))
 
 
-def drop_frames(error: BaseException) -> None:
+def drop_stack_frames(error: BaseException) -> None:
     """Remove an error's tracebacks, to free the handler's variables now.
 
     The error, its traceback and the frames refer to each other, and a full garbage collection may be hours away.

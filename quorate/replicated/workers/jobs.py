@@ -173,18 +173,18 @@ class ClaimedJob(ClaimFence):
         calls = []
         # A function, or a coroutine that blocks its loop, is on its thread's stack.
         if self.state == "on_thread" or getattr(awaited, "cr_running", False):
-            if frame := sys._current_frames().get(self.thread_id):
-                calls = [*walk_stack(frame)]
+            if stack_frame := sys._current_frames().get(self.thread_id):
+                calls = [*walk_stack(stack_frame)]
         else:  # A suspended coroutine is on no thread's stack, so follow the chain of what it awaits.
-            while frame := getattr(awaited, "cr_frame", None):
-                calls.insert(0, (frame, frame.f_lineno))
+            while stack_frame := getattr(awaited, "cr_frame", None):
+                calls.insert(0, (stack_frame, stack_frame.f_lineno))
                 awaited = awaited.cr_await
-        places = []
+        callers = []
         for caller, line in calls:
             if caller.f_globals.get("__package__") == __package__:  # From here on, the frames are the consumer's.
                 break
-            places.append(f"{caller.f_code.co_name} ({caller.f_code.co_filename}:{line})")
-        return f"; it was in {', called by '.join(places)}" if places else ""
+            callers.append(f"{caller.f_code.co_name} ({caller.f_code.co_filename}:{line})")
+        return f"; it was in {', called by '.join(callers)}" if callers else ""
 
     def time_out(self) -> None:
         """End the job at its time limit, and note where its handler is. Any thread may call this."""

@@ -56,13 +56,13 @@ class TimedRuns:
     def add(self, job: ClaimedJob) -> None:
         """Note that a handler begins."""
         with self._lock:
-            self._place(job, job.item_id)
+            self._list_under(job, job.item_id)
 
     def move(self, job: ClaimedJob, item_id: str) -> None:
         """Note that a command goes on to another item of its commit."""
         with self._lock:
             if job in self._items:
-                self._place(job, item_id)
+                self._list_under(job, item_id)
 
     def discard(self, job: ClaimedJob) -> None:
         """Note that a handler has ended."""
@@ -70,7 +70,7 @@ class TimedRuns:
             if job in self._items:
                 self._leave(job, self._items.pop(job))
 
-    def _place(self, job: ClaimedJob, item_id: str) -> None:
+    def _list_under(self, job: ClaimedJob, item_id: str) -> None:
         """List a job under this item, and no longer under its previous one. The caller holds the lock."""
         before = self._items.get(job)
         if before == item_id:

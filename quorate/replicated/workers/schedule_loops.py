@@ -151,7 +151,7 @@ class ClusterSchedule:
         This is for a record that has vanished. Another process may have appended the item a moment ago, and that job
         may have deleted the instance, with the record. Without the record's last value, we would append the item again.
         """
-        for key in self._timetable.record_keys:
+        for key in self._timetable.state_keys:
             answer = await self._client.read(ForStore(encode(Watch(key, is_prefix=False, after=self._revision))))
             with suppress(Compacted):  # The history no longer goes back so far.
                 for change in result_of(answer, Changes).changes:
@@ -164,7 +164,7 @@ class ClusterSchedule:
         try:
             while True:
                 fetched = decoded(await client.read(ForStore(encode(timetable.fetch))), Fetched)
-                if self._revision and timetable.lacks_record(fetched):
+                if self._revision and timetable.lacks_state(fetched):
                     await self._recall()
                 # Read the time after the fetch, or a newer record would look as if the clock had been set back.
                 now_s = int(await self._clock.read())

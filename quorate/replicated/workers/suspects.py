@@ -31,7 +31,7 @@ from storage.kv.messages.claim_protocol import ClaimOutcome
 
 ALONE_S: Final = 30.0
 """A suspect waits up to so long for the other jobs to end. Once it runs, no new job begins for up to as long."""
-_TURN_MAX_S: Final = 600.0
+_HUNG_AFTER_S: Final = 600.0
 """A suspect that has run for so long counts as hung, and no longer holds up the next suspect."""
 LOST: Final = "its claim ran out: the consumer died, was cut off, or stood still or held the GIL for longer than ttl_s"
 
@@ -119,7 +119,7 @@ class JobQuarantine:
         return bool(self._line) and monotonic() < self._closed_until
 
     @asynccontextmanager
-    async def turn(self, job: ClaimedJob) -> AsyncIterator[None]:
+    async def alone(self, job: ClaimedJob) -> AsyncIterator[None]:
         """Wait until the suspect is first in line and no other job runs, and keep others out during the block.
 
         Every wait has a bound, because jobs may hang or wait for each other.
@@ -142,7 +142,7 @@ class JobQuarantine:
     def _is_first(self, job: ClaimedJob) -> bool:
         """Whether no suspect is ahead of this one in the line, except for those that hang."""
         # `began_at` is infinite until a suspect's turn begins, so one that still waits never counts as hung.
-        not_hung = (suspect for suspect in self._line.copy() if monotonic() < suspect.began_at + _TURN_MAX_S)
+        not_hung = (suspect for suspect in self._line.copy() if monotonic() < suspect.began_at + _HUNG_AFTER_S)
         return next(not_hung) is job
 
     def _has_company(self) -> bool:

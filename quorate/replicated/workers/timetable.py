@@ -160,11 +160,11 @@ class Timetable:
         instance, field, _ = queue.rsplit("/", 2)  # `queue` is "replicated/NAME/INSTANCE/QUEUE/".
         folder = f"{instance}/{SCHEDULES}{field}/"
         # These digests are stored formats, because releases that differed in them would each append during a deploy.
-        self.record_keys = [folder + sha256(cron.text.encode() + b"\n" + one).hexdigest()[:32] for one in identities]
+        self.state_keys = [folder + sha256(cron.text.encode() + b"\n" + one).hexdigest()[:32] for one in identities]
         self.last_run_keys = [f"{folder}{sha256(one).hexdigest()[:32]}.last" for one in identities]
-        """Like `record_keys`, this has the schedule's own key, and then that of its former item if it has one."""
+        """Like `state_keys`, this has the schedule's own key, and then that of its former item if it has one."""
         check_key(self.last_run_keys[0])
-        self.fetch = Fetch([*self.record_keys, *self.last_run_keys], [], [])
+        self.fetch = Fetch([*self.state_keys, *self.last_run_keys], [], [])
         self.idle = range(0)
         """The seconds from the latest `plan` to the next due time, or no seconds if that `plan` needed a commit."""
         self._seen_s: int | None = None
@@ -179,17 +179,17 @@ class Timetable:
         """Why the latest `plan` has left a due time open, if it has."""
         self._retry_s = 0
 
-    def lacks_record(self, fetched: Fetched) -> bool:
+    def lacks_state(self, fetched: Fetched) -> bool:
         """Whether the answer to `fetch` has no record."""
-        return all(value is None for value, _ in fetched.rows[: len(self.record_keys)])
+        return all(value is None for value, _ in fetched.rows[: len(self.state_keys)])
 
-    def recall(self, record: bytes | None) -> None:
+    def recall(self, state: bytes | None) -> None:
         """Take note of a record that was written since the last `plan`, and has been deleted with its instance.
 
         Its time is then not due again.
         """
-        if record and record.isdigit():
-            self._seen_s = max(self._seen_s or 0, int(record))
+        if state and state.isdigit():
+            self._seen_s = max(self._seen_s or 0, int(state))
 
     def plan(self, fetched: Fetched, now_s: int, siblings: Collection[Cron] = ()) -> Commit | None:
         """The commit to try before the next call; None once the records are up to date, which also sets `idle`.
@@ -207,15 +207,15 @@ class Timetable:
         now_s: The cluster's time, read after the fetch. An older time would look like a clock that was set back.
         siblings: The other schedules of the item in this process.
         """
-        keys = *self.record_keys, *self.last_run_keys
+        keys = *self.state_keys, *self.last_run_keys
         read = {key: value for key, (value, _) in zip(keys, fetched.rows, strict=True)}
-        record = _latest_record([read[key] for key in self.record_keys], now_s)
+        state = _latest_state([read[key] for key in self.state_keys], now_s)
         stored_run = _latest_run([read[key] for key in self.last_run_keys], now_s)
-        latest = dict.fromkeys(self.record_keys, record) | dict.fromkeys(self.last_run_keys, stored_run)
+        latest = dict.fromkeys(self.state_keys, state) | dict.fromkeys(self.last_run_keys, stored_run)
         # A copy that is behind catches up with the next commit.
         writes: dict[str, Write] = {key: value for key, value in latest.items() if value != read[key]}
         last_run = self._relevant_run(stored_run, now_s, siblings)
-        recorded_s = _time_in(record, now_s)
+        recorded_s = _time_in(state, now_s)
         is_first_plan = self._seen_s is None
         seen_s = self._seen_s = min(self._seen_s or now_s, now_s)
         self.idle, self.skipped, self.failure = range(0), "", None
@@ -224,14 +224,14 @@ class Timetable:
         is_outdated = recorded_s is not None and recorded_s == self._outdated_s and recorded_s != seen_s
 
         # Nothing is due any more up to `handled_s`.
-        if record is None:
-            handled_s = self._start_without_record(last_run, seen_s, now_s)
+        if state is None:
+            handled_s = self._start_without_state(last_run, seen_s, now_s)
         elif recorded_s is None or is_outdated:
             handled_s = seen_s
         else:
             handled_s = recorded_s
         due_s = self.cron.last_between(handled_s, now_s)
-        if due_s is None and record is not None and not is_outdated:
+        if due_s is None and state is not None and not is_outdated:
             if writes:
                 return self._commit(fetched.revision, read, writes, None)
             self._seen_s, self._outdated_s, self._retry_s = now_s, None, 0
@@ -239,7 +239,7 @@ class Timetable:
             return None
 
         # A skipped time is recorded too, so that no other process makes it up later.
-        writes |= dict.fromkeys(self.record_keys, b"%d" % (due_s or handled_s))
+        writes |= dict.fromkeys(self.state_keys, b"%d" % (due_s or handled_s))
         if due_s:
             not_before_s = last_run.next_due(self.cron) if last_run else 0
             is_new_period = due_s >= not_before_s
@@ -289,7 +289,7 @@ class Timetable:
             return False
         return last_run.has_superseded(self.cron, recorded_s) and now_s < last_run.next_s
 
-    def _start_without_record(self, last_run: LastRun | None, seen_s: int, now_s: int) -> int:
+    def _start_without_state(self, last_run: LastRun | None, seen_s: int, now_s: int) -> int:
         """The time after which a schedule without a record is due."""
         if last_run and last_run.next_s <= now_s:
             # A new schedule makes up what the old one has missed, so it begins just before the time that replaces it.
@@ -328,9 +328,9 @@ def _former_identity(codec: ValueCodec, item: object) -> bytes:
         ) from None
 
 
-def _latest_record(copies: Sequence[bytes | None], now_s: int) -> bytes | None:
+def _latest_state(copies: Sequence[bytes | None], now_s: int) -> bytes | None:
     """The copy of a record with the latest time. One that is damaged or wrongly dated only beats a missing one."""
-    return max(copies, key=lambda record: (_time_in(record, now_s) or 0, record is not None))
+    return max(copies, key=lambda state: (_time_in(state, now_s) or 0, state is not None))
 
 
 def _latest_run(copies: Sequence[bytes | None], now_s: int) -> bytes | None:
@@ -343,10 +343,10 @@ def _latest_run(copies: Sequence[bytes | None], now_s: int) -> bytes | None:
     return max(copies, key=order)
 
 
-def _time_in(record: bytes | None, now_s: int) -> int | None:
+def _time_in(state: bytes | None, now_s: int) -> int | None:
     """The time in a record, or None if the record is missing, is damaged, or was dated by a wrong clock."""
-    if record and record.isdigit() and int(record) <= now_s + SET_BACK_S:
-        return int(record)
+    if state and state.isdigit() and int(state) <= now_s + SET_BACK_S:
+        return int(state)
     return None
 
 

@@ -11,7 +11,7 @@ from wsgiref.validate import validator
 import pytest
 
 from quorate import Bookmark, Replicated, command, delete_instance, query, web
-from quorate.bookmarks import BLOCK, UNSCOPED_WRITES, BookmarkedCall, parse
+from quorate.bookmarks import BOOKMARK_SCOPE, UNSCOPED_WRITES, BookmarkedCall, parse
 from quorate.web import ASGIBookmarks, WSGIBookmarks
 from tests.support.pages import blocks
 
@@ -37,7 +37,7 @@ class Site(Replicated, name="site"):
 
 def floor():
     """The oldest revision that the next query may read. A linearizable query counts as infinite."""
-    cluster, revision = parse(BLOCK.get().position.text())
+    cluster, revision = parse(BOOKMARK_SCOPE.get().position.text())
     return revision if cluster == "memory" else float("inf")
 
 
@@ -159,14 +159,14 @@ def test_a_generator_and_the_write_function_get_their_cookies(site):
         site.write()
         start_response("200 OK", HEADERS)
         yield b"a"
-        assert BLOCK.get() is None
+        assert BOOKMARK_SCOPE.get() is None
         yield b"b"
 
     def writer(_environ, start_response):
         write = start_response("200 OK", HEADERS)
         site.write()
         write(b"a")
-        assert not BLOCK.get().is_open
+        assert not BOOKMARK_SCOPE.get().is_open
         return [b"b"]
 
     browser = Browser()
@@ -181,7 +181,7 @@ async def test_asgi_joins_cookie_headers_and_ends_the_block_with_the_headers(sit
             assert floor() == 7
             await site.write.aio()
             await send({"type": "http.response.start", "status": 200})
-        assert not (BLOCK.get() and BLOCK.get().is_open)
+        assert not (BOOKMARK_SCOPE.get() and BOOKMARK_SCOPE.get().is_open)
 
     async def send(message):
         sent.extend(value.decode().partition(";")[0] for _, value in message["headers"])
@@ -275,7 +275,7 @@ def test_a_second_middleware_inside_the_first_changes_nothing(site):
 def test_the_queries_of_a_wsgi_websocket_are_ordinary(site):
     def app(_environ, start_response):
         start_response("200 OK", HEADERS)
-        return [repr(BLOCK.get().is_open).encode()]
+        return [repr(BOOKMARK_SCOPE.get().is_open).encode()]
 
     browser = Browser()
     for upgrade, is_open in ("h2c", b"True"), ("WebSocket", b"False"):
@@ -287,7 +287,7 @@ def call_on(cluster, revision, *, writes):
     """A view with one call to this cluster. Its attribute `floor` is the oldest revision that the call may read."""
 
     def view():
-        call = BookmarkedCall(BLOCK.get(), cluster, may_lag=True)
+        call = BookmarkedCall(BOOKMARK_SCOPE.get(), cluster, may_lag=True)
         view.floor = float("inf") if call.at_least is None else call.at_least
         call.end(cluster, revision, has_written=writes)
 

@@ -108,10 +108,10 @@ def decoded_part(value: Any, known: Any, stored: Any) -> DecodedPart:
                 part.inner[name] = decoded_part(item, tree, stored[name])
     elif is_record(value):
         part.fields = dict(list(enumerate(stored))[array_length(value) :])  # An array's unknown fields are at its end.
-    for place, item in objects.items():
-        is_stored = place in sources if isinstance(sources, dict) else place < len(sources)
-        if is_stored and isinstance(known[place], dict | list):
-            part.inner[place] = decoded_part(item, known[place], sources[place])
+    for step, item in objects.items():
+        is_stored = step in sources if isinstance(sources, dict) else step < len(sources)
+        if is_stored and isinstance(known[step], dict | list):
+            part.inner[step] = decoded_part(item, known[step], sources[step])
     part.has_unknown = bool(part.fields) or any(item.has_unknown for item in part.inner.values())
     return part
 

@@ -156,14 +156,14 @@ class OwnerSearch:
         earlier = {} if part is None else part.inner
         if part is not None and part.has_unknown and isinstance(tree, list) and not is_record(value):
             earlier = pair_items(value, inner, tree, part, self._were_read, self._alive)
-        for place, item in inner.items():
-            if type(item) not in SCALARS or isinstance(tree[place], dict | list):
-                self._visit(write, item, tree[place], earlier.get(place), additions)
+        for step, item in inner.items():
+            if type(item) not in SCALARS or isinstance(tree[step], dict | list):
+                self._visit(write, item, tree[step], earlier.get(step), additions)
         visited = [*inner.values(), *self._visit_omitted(write, value, tree, earlier, additions)]
         # `children` gives None for a single place that a serializer has made up, such as a computed field.
-        has_made_up_places = any(item is None and tree[place] is not None for place, item in inner.items())
-        if has_made_up_places:
-            self._check_made_up_places(value, visited, part)
+        has_made_up_items = any(item is None and tree[step] is not None for step, item in inner.items())
+        if has_made_up_items:
+            self._check_made_up_items(value, visited, part)
 
     def _part_for(self, value: Any, before: DecodedPart | None) -> DecodedPart | None:
         """An object's own part, or else the one that it inherits, or None. before: the part that was at its place."""
@@ -228,7 +228,7 @@ class OwnerSearch:
                 tree[name] = inner
         return [item for item, _ in left_out.values()]
 
-    def _check_made_up_places(self, value: Any, visited: list[Any], part: DecodedPart | None) -> None:
+    def _check_made_up_items(self, value: Any, visited: list[Any], part: DecodedPart | None) -> None:
         """Refuse a value if a record with unknown fields may be hidden in a place that its serializer has made up.
 
         visited: the objects at the value's other places. part: the value's own part, if it has one.

@@ -43,22 +43,26 @@ def pair_items(
     items, tree: the collection's present objects by their places, and its new JSON. part: how it was read.
     were_read, alive: the ids of all objects that were read, and of all that some row holds after the command.
     """
-    items = {place: unwrapped(item) for place, item in items.items()}
+    items = {position: unwrapped(item) for position, item in items.items()}
     present = {id(item) for item in items.values()}
     # The old items in `left` have left this collection. They may still be alive in another place.
-    left = {place: inner for place, inner in part.inner.items() if id(inner.value) not in present}
+    left = {position: inner for position, inner in part.inner.items() if id(inner.value) not in present}
     had_unknown_keys = any(map(_has_unknown_keys, left.values()))
-    new = [place for place, item in items.items() if _can_inherit(item, were_read, counts_collections=had_unknown_keys)]
+    new = [
+        position
+        for position, item in items.items()
+        if _can_inherit(item, were_read, counts_collections=had_unknown_keys)
+    ]
     if not new or not any(inner.has_unknown for inner in left.values()):
         return {}  # There is no heir, or nothing to inherit.
     # The collection keeps its places if it has an order and its old length, and each remaining item is where it was.
-    keeps_places = (
+    keeps_positions = (
         not isinstance(value, set | frozenset)
         and len(tree) == len(part.known)
-        and all(place in left or items[place] is inner.value for place, inner in part.inner.items())
+        and all(position in left or items[position] is inner.value for position, inner in part.inner.items())
     )
     is_named_tuple = hasattr(value, "_fields")
-    if keeps_places and (len(left) == 1 or tree == part.known or is_named_tuple):
+    if keeps_positions and (len(left) == 1 or tree == part.known or is_named_tuple):
         # The positions are reliable: only one item has left, as after `items[2] = replace(items[2], done=True)`, or
         # the JSON is as it was, or each position is a field with a name.
         return left
@@ -66,12 +70,12 @@ def pair_items(
         return {}  # The old items have moved elsewhere, with their fields.
 
     # We pair the new items with the gone ones: the equal items first, and then the rest by their positions.
-    gone = {place: inner for place, inner in left.items() if id(inner.value) not in alive}
-    found = _pair_equal({place: (items[place], tree[place]) for place in new}, gone, keeps_places)
+    gone = {position: inner for position, inner in left.items() if id(inner.value) not in alive}
+    found = _pair_equal({position: (items[position], tree[position]) for position in new}, gone, keeps_positions)
     taken = set(found.values())
-    unpaired_old = {place: inner for place, inner in gone.items() if inner not in taken}
-    unpaired_new = {place: items[place] for place in new if place not in found}
-    if keeps_places:
+    unpaired_old = {position: inner for position, inner in gone.items() if inner not in taken}
+    unpaired_new = {position: items[position] for position in new if position not in found}
+    if keeps_positions:
         return found | _pair_by_position(unpaired_new, tree, unpaired_old, alive)
     is_all_new = id(value) not in were_read and were_read.isdisjoint(present)
     if is_all_new:
@@ -80,7 +84,7 @@ def pair_items(
 
 
 def _pair_equal(
-    new: dict[Any, tuple[Any, Any]], gone: dict[Any, DecodedPart], keeps_places: bool
+    new: dict[Any, tuple[Any, Any]], gone: dict[Any, DecodedPart], keeps_positions: bool
 ) -> dict[Any, DecodedPart]:
     """Pair new items with the equal ones that are gone, as after a deep copy. Returns the old part for each place.
 
@@ -90,14 +94,14 @@ def _pair_equal(
     old: dict[tuple[type, bytes], list[DecodedPart]] = defaultdict(list)
     for part in gone.values():
         old[type(part.value), content_of(part.value, part.known)].append(part)
-    places: dict[tuple[type, bytes], list[Any]] = defaultdict(list)
-    for place, (item, tree) in new.items():
-        places[type(item), content_of(item, tree)].append(place)
+    positions: dict[tuple[type, bytes], list[Any]] = defaultdict(list)
+    for position, (item, tree) in new.items():
+        positions[type(item), content_of(item, tree)].append(position)
     found: dict[Any, DecodedPart] = {}
-    for content, heirs in places.items():
+    for content, heirs in positions.items():
         parts = old.get(content, [])
         # Among equal items, any pairing will do if their unknown fields are equal too, or if none has moved.
-        have_stayed = keeps_places and [gone.get(place) for place in heirs] == parts
+        have_stayed = keeps_positions and [gone.get(position) for position in heirs] == parts
         pairing_matters = len(heirs) > len(parts) or any(part.stored != parts[0].stored for part in parts)
         if pairing_matters and not have_stayed and any(part.has_unknown for part in parts):
             raise AmbiguousOwnerError(f"items that look alike were replaced by copies; {ADVICE_FOR_COPIES}")
@@ -110,20 +114,20 @@ def _pair_by_position(
 ) -> dict[Any, DecodedPart]:
     """Pair each new item with the old one at its position, if it resembles that one more than any other."""
     found = {}
-    for place, item in new.items():
+    for position, item in new.items():
         candidates = [part for part in gone.values() if type(part.value) is type(item)]
         if not any(_has_orphans(old, alive) for old in candidates):
             continue
         # `own` is the old item at this position. If it is missing or of another class, any candidate beats it.
-        own = gone.get(place)
-        likeness = _likeness(tree[place], own) if own in candidates else -1
-        if any(_likeness(tree[place], part) >= likeness for part in candidates if part is not own):
+        own = gone.get(position)
+        likeness = _likeness(tree[position], own) if own in candidates else -1
+        if any(_likeness(tree[position], part) >= likeness for part in candidates if part is not own):
             raise AmbiguousOwnerError(
                 "several items of a list were replaced together, so it is unclear which old item each one "
                 f"replaces; {ADVICE_FOR_COPIES}"
             )
         assert own is not None, "any candidate would have beaten a likeness of -1"
-        found[place] = own
+        found[position] = own
     return found
 
 

@@ -20,7 +20,7 @@ from string import printable
 from typing import Any, Final, Literal, NamedTuple
 
 from quorate.replicated.encoding.shapes import Shape, Type
-from quorate.replicated.schema.samples.trees import ABSENT, TreePlace, children
+from quorate.replicated.schema.samples.trees import ABSENT, TreePath, children
 
 FILLER: Final = "9"
 """The character of which long texts are made. It is a digit, so a validator that changes the case leaves it alone."""
@@ -78,7 +78,7 @@ _ATOM: Final = re.compile(r"(\[(?:\\.|[^]\\])+\]|\\.|.)" + _REPEAT)
 class Edit(NamedTuple):
     """Another value for one place of a row."""
 
-    place: TreePlace
+    path: TreePath
     value: Any
     role: Literal["edge", "option", "spare"] = "edge"
     """An edge is an edge case. An option is another member of a union, and must get a sample of its own. A spare is
@@ -100,81 +100,81 @@ class Candidates:
         self._seen: set[str] = set()
         """The records that have got their edits. A record gets them only at the first place where it occurs."""
 
-    def of(self, kind: Type, place: TreePlace = ()) -> tuple[Any, list[Edit]]:
+    def of(self, kind: Type, path: TreePath = ()) -> tuple[Any, list[Edit]]:
         """A usual value of a type, and the edits that lead to the others."""
         if kind.kind == "union":
-            return self._union(kind, place)
+            return self._union(kind, path)
         if kind.kind == "record":
-            return self._record(kind, place)
+            return self._record(kind, path)
         if kind.kind == "tuple":
-            parts = [self.of(part, (*place, str(index))) for index, part in enumerate(kind.of)]
+            parts = [self.of(part, (*path, str(index))) for index, part in enumerate(kind.of)]
             return [value for value, _ in parts], [edit for _, edits in parts for edit in edits]
         if kind.kind == "dict":
-            return self._dict(kind, place)
+            return self._dict(kind, path)
         if kind.of:
-            return self._list_or_set(kind, place)
+            return self._list_or_set(kind, path)
         values = _scalars(kind)
-        edits = [Edit(place, value) for value in values]
-        edits += [Edit(place, spare, "spare") for spare in _SPARES.get(kind.kind, ())]
+        edits = [Edit(path, value) for value in values]
+        edits += [Edit(path, spare, "spare") for spare in _SPARES.get(kind.kind, ())]
         return values[0], edits
 
-    def _dict(self, kind: Type, place: TreePlace) -> tuple[Any, list[Edit]]:
+    def _dict(self, kind: Type, path: TreePath) -> tuple[Any, list[Edit]]:
         """A dict with one item. The edits change its value, empty the dict, or change its key.
 
         The long text is not tried as a key. The file shortens it only where it stands alone, and a key is saved as a
         part of a place.
         """
         key, key_edits = self.of(kind.of[0])
-        item, edits = self.of(kind.of[1], (*place, str(key)))
+        item, edits = self.of(kind.of[1], (*path, str(key)))
         other_keys = [str(edit.value) for edit in key_edits if edit.role != "spare" and edit.value != FILLER * _LONG]
-        return {str(key): item}, [*edits, Edit(place, {}), *(Edit(place, {other: item}) for other in other_keys)]
+        return {str(key): item}, [*edits, Edit(path, {}), *(Edit(path, {other: item}) for other in other_keys)]
 
-    def _list_or_set(self, kind: Type, place: TreePlace) -> tuple[Any, list[Edit]]:
-        first = (*place, "0")
+    def _list_or_set(self, kind: Type, path: TreePath) -> tuple[Any, list[Edit]]:
+        first = (*path, "0")
         item, edits = self.of(kind.of[0], first)
         # A list such as [7, 0, 7] shows whether the class sorts it or drops repeats. A set gets no such edit, because
         # each process would store several items in another order.
         if kind.kind == "list":
-            other = next((edit.value for edit in edits if edit.place == first and edit.value != item), item)
-            edits.append(Edit(place, [item, other, item]))
+            other = next((edit.value for edit in edits if edit.path == first and edit.value != item), item)
+            edits.append(Edit(path, [item, other, item]))
         length = max(1, int(kind.limits.get("min_length", 1)))
-        return [item] * length, [*edits, Edit(place, [])]
+        return [item] * length, [*edits, Edit(path, [])]
 
-    def _union(self, kind: Type, place: TreePlace) -> tuple[Any, list[Edit]]:
+    def _union(self, kind: Type, path: TreePath) -> tuple[Any, list[Edit]]:
         """The first option gives the usual value, and each other option is an edit.
 
         We sort None to the end, because a usual row with None would show nothing about the real values.
         """
-        options = [self.of(option, place) for option in sorted(kind.of, key=lambda option: option.kind == "None")]
+        options = [self.of(option, path) for option in sorted(kind.of, key=lambda option: option.kind == "None")]
         first, edits = options[0]
         # Each member of an enum needs a sample. The first one is only in the usual row, where writer.py may replace it
         # to satisfy a validator, so we list it as an option too.
         if kind.of[-1].kind == "member" and not children(first):
-            edits.append(Edit(place, first, "option"))
-        edits += [Edit(place, value, "option", inner) for value, inner in options[1:]]
+            edits.append(Edit(path, first, "option"))
+        edits += [Edit(path, value, "option", inner) for value, inner in options[1:]]
         # A shape does not say whether an enum of numbers is a `Flag`, so we also try no bits and all bits together.
         bits = [int(option.name) for option in kind.of if option.kind == "member" and option.name.isdigit()]
         if bits:
-            edits += [Edit(place, 0), Edit(place, reduce(or_, bits))]
+            edits += [Edit(path, 0), Edit(path, reduce(or_, bits))]
         return first, edits
 
-    def _record(self, kind: Type, place: TreePlace) -> tuple[Any, list[Edit]]:
+    def _record(self, kind: Type, path: TreePath) -> tuple[Any, list[Edit]]:
         """A record with the usual value of each field. The edits change one field, or leave out one with a default."""
         if kind.name in self._seen:
-            return self._repeated(kind, place)
+            return self._repeated(kind, path)
         self._seen.add(kind.name)
         record = self._records[kind.name]
         values, edits = {}, []
         for name, field in record.fields.items():
-            values[name], field_edits = self.of(field, (*place, name))
+            values[name], field_edits = self.of(field, (*path, name))
             edits += field_edits
             if name not in record.required:
-                edits.append(Edit((*place, name), ABSENT))
+                edits.append(Edit((*path, name), ABSENT))
         if record.positions is None:
             return values, edits
         return [values[name] for name in sorted(values, key=int)], edits
 
-    def _repeated(self, kind: Type, place: TreePlace, outer: tuple[str, ...] = ()) -> tuple[Any, list[Edit]]:
+    def _repeated(self, kind: Type, path: TreePath, outer: tuple[str, ...] = ()) -> tuple[Any, list[Edit]]:
         """Return a small value for a record that has had its edits at an earlier place, and the spares for that value.
 
         The record may hold itself, as a tree's node does, so we end the recursion as soon as we can: collections of
@@ -183,12 +183,12 @@ class Candidates:
         # This calls itself for each field, so `kind` can be any type. A type without records gets its usual value. Its
         # edits are only spares, because the record has its edge cases elsewhere.
         if not any(kind.record_names()):
-            value, edits = self.of(kind, place)
-            return value, [Edit(edit.place, edit.value, "spare") for edit in edits]
+            value, edits = self.of(kind, path)
+            return value, [Edit(edit.path, edit.value, "spare") for edit in edits]
         if kind.kind == "union":
             # The best option is no record at all, and the worst is a record that we are already inside.
             smallest = min(kind.of, key=lambda option: (option.name in outer, option.kind == "record"))
-            return self._repeated(smallest, place, outer)
+            return self._repeated(smallest, path, outer)
         if kind.kind == "dict":
             return {}, []
         if kind.kind not in ("record", "tuple") or kind.name in outer:
@@ -198,7 +198,7 @@ class Candidates:
             fields, outer = record.fields, (*outer, kind.name)
         else:
             fields = children([*kind.of])
-        parts = {name: self._repeated(field, (*place, name), outer) for name, field in fields.items()}
+        parts = {name: self._repeated(field, (*path, name), outer) for name, field in fields.items()}
         edits = [edit for _, inner in parts.values() for edit in inner]
         if record and record.positions is None:
             return {name: value for name, (value, _) in parts.items()}, edits

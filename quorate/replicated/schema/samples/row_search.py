@@ -91,5 +91,5 @@ def _best_first(codec: ValueCodec, start: Any, edits: Sequence[Edit]) -> Any:
         if not queue:
             break
         *_, best = heappop(queue)
-        rows = [put(best, edit.place, edit.value) for edit in edits]
+        rows = [put(best, edit.path, edit.value) for edit in edits]
     return ABSENT

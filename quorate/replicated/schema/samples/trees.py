@@ -9,10 +9,10 @@ import json
 from collections.abc import Iterator
 from typing import Any, Final, TypeAlias
 
-TreePlace: TypeAlias = tuple[str, ...]
+TreePath: TypeAlias = tuple[str, ...]
 """A place, such as ("homes", "0", "city"). In this package, a *path* is something else: it names only fields, as
 "users.homes.city" does."""
-Patch: TypeAlias = dict[TreePlace, Any]
+Patch: TypeAlias = dict[TreePath, Any]
 
 ABSENT: Final = "<absent>"
 """Stands for a missing value, and removes a value when it is in a patch.
@@ -33,31 +33,31 @@ def children(tree: Any) -> dict[str, Any]:
     return tree if isinstance(tree, dict) else {}
 
 
-def leaves(tree: Any, place: TreePlace = ()) -> Iterator[tuple[TreePlace, Any]]:
+def leaves(tree: Any, path: TreePath = ()) -> Iterator[tuple[TreePath, Any]]:
     """Yield the place and the value of each scalar, empty object and empty array. place: that of `tree` itself."""
     if not (inner := children(tree)):
-        yield place, tree
+        yield path, tree
     for step, item in inner.items():
-        yield from leaves(item, (*place, step))
+        yield from leaves(item, (*path, step))
 
 
-def get(tree: Any, place: TreePlace) -> Any:
+def get(tree: Any, path: TreePath) -> Any:
     """The value at a place, or ABSENT."""
-    for step in place:
+    for step in path:
         tree = children(tree).get(step, ABSENT)
     return tree
 
 
-def put(tree: Any, place: TreePlace, value: Any) -> Any:
+def put(tree: Any, path: TreePath, value: Any) -> Any:
     """Return a tree with another value at a place. Nothing changes if the tree lacks what would hold that place.
 
     An object can gain any key, but an array only the position just behind its end. ABSENT removes a key from an object.
     It cuts an array off at that position, because the later items would otherwise move to other places.
     """
-    if not place:
+    if not path:
         return value
-    step, inner = place[0], children(tree)
-    item = put(inner.get(step, ABSENT), place[1:], value)
+    step, inner = path[0], children(tree)
+    item = put(inner.get(step, ABSENT), path[1:], value)
     if isinstance(tree, dict):
         if item == ABSENT:
             return {key: other for key, other in tree.items() if key != step}
@@ -72,12 +72,12 @@ def put(tree: Any, place: TreePlace, value: Any) -> Any:
 
 def patched(tree: Any, patch: Patch) -> Any:
     """A tree with several other values."""
-    for place, value in patch.items():
-        tree = put(tree, place, value)
+    for path, value in patch.items():
+        tree = put(tree, path, value)
     return tree
 
 
-def diff(old: Any, new: Any, place: TreePlace = ()) -> Patch:
+def diff(old: Any, new: Any, path: TreePath = ()) -> Patch:
     """Return the patch that turns one tree into another. place: where the two lie within larger trees.
 
     Two objects or two arrays are compared step by step. Anything else, and an empty object or array, is replaced whole.
@@ -91,6 +91,6 @@ def diff(old: Any, new: Any, place: TreePlace = ()) -> Patch:
         patch: Patch = {}
         for step in before | after:
             pair = before.get(step, ABSENT), after.get(step, ABSENT)
-            patch |= diff(*pair, (*place, step))
+            patch |= diff(*pair, (*path, step))
         return patch
-    return {} if old == new and is_alike else {place: new}
+    return {} if old == new and is_alike else {path: new}

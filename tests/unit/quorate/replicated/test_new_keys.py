@@ -99,9 +99,9 @@ def test_a_caught_duplicate_takes_no_block() -> None:
     with MemoryClient() as client:
         shop = Shop.on(client)
         shop.do(lambda shop: shop.users.update({1: User("ann")}))
-        before = [*memory_of(client).save().records]
+        before = [*memory_of(client).save().stored_values]
         assert shop.do(try_ann) is None
-        assert [*memory_of(client).save().records] == before
+        assert [*memory_of(client).save().stored_values] == before
 
 
 def test_keys_chosen_by_hand_are_passed(shop: Shop) -> None:
@@ -153,7 +153,7 @@ def test_a_block_goes_back_with_its_counter_and_expires() -> None:
         assert shop.order() == 33
         client.kv.put("replicated/shop/default/!stray", "1")
         delete_instance(shop)
-        assert [*memory_of(client).save().records] == [COUNTER.encode()]
+        assert [*memory_of(client).save().stored_values] == [COUNTER.encode()]
 
 
 def test_misuse_is_refused() -> None:

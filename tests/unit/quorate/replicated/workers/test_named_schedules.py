@@ -102,7 +102,7 @@ def test_names_tell_schedules_apart_from_each_other_and_from_items(client, books
 
 def test_the_keys_of_a_name_are_a_stored_format(books):
     one, folder = timetable(books, name="sales"), "replicated/books/default/~schedule/due/"
-    assert one.record_keys == [folder + sha256(b"0 3 * * * UTC\nname sales").hexdigest()[:32]]
+    assert one.state_keys == [folder + sha256(b"0 3 * * * UTC\nname sales").hexdigest()[:32]]
     assert one.last_run_keys == [folder + sha256(b"name sales").hexdigest()[:32] + ".last"]
 
 

@@ -90,7 +90,7 @@ def test_one_item_makes_up_for_an_outage_unless_the_schedule_has_changed(client,
         assert reports.count() == 0
     with nightly(reports), nightly(reports):
         assert reports.count() == 1
-    assert int(client.kv.get(timetable().record_keys[0]).value) == NOON + 899.5 * DAY
+    assert int(client.kv.get(timetable().state_keys[0]).value) == NOON + 899.5 * DAY
 
 
 @pytest.mark.parametrize(("late_s", "made_up"), [(0, 1), (3600, 1), (3601, 0)])
@@ -226,9 +226,9 @@ def test_a_new_default_and_the_order_of_a_set_keep_the_schedule(make):
     old, new = make([("shops", set[int])]), make([("shops", set[int]), ("days", int, 7)])
     one, other = set(range(0, 9, 8)), set(range(8, -1, -8))
     assert [*one] != [*other]
-    key = timetable(old, old(shops=one)).record_keys[0]
-    assert timetable(new, new(shops=other)).record_keys[0] == key
-    assert timetable(new, new(shops=one, days=8)).record_keys[0] != key
+    key = timetable(old, old(shops=one)).state_keys[0]
+    assert timetable(new, new(shops=other)).state_keys[0] == key
+    assert timetable(new, new(shops=one, days=8)).state_keys[0] != key
 
 
 def test_the_key_is_a_stored_format():
@@ -237,7 +237,7 @@ def test_the_key_is_a_stored_format():
     )
     digest = sha256(b'0 0 * * * UTC\n{"a":{"x":2.0,"y":1.0},"z":[2,1]}').hexdigest()[:32]
     assert (
-        timetable(job, job([2, 1], {"y": 1, "x": 2})).record_keys[0]
+        timetable(job, job([2, 1], {"y": 1, "x": 2})).state_keys[0]
         == f"replicated/reports/default/~schedule/due/{digest}"
     )
 

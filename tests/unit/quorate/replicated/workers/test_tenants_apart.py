@@ -250,7 +250,7 @@ def test_long_queues_come_to_have_their_slots_to_themselves():
     queues = AllQueues(None, "desk/", "timers")
     for name in "abc":
         queues._add(name, 1)
-    turns = [queues.take_turns(queues.peek(), 16, ()) for _ in range(12)]
+    turns = [queues.take_shares(queues.peek(), 16, ()) for _ in range(12)]
     assert turns[0] == {"a": 14, "b": 1, "c": 1}
     assert sorted(turns[-3:], key=str) == [{"a": 16}, {"b": 16}, {"c": 16}]
 

@@ -2,7 +2,7 @@
 
 A *shape* has the stored names and types of a class. A *path* such as "users.home.city" leads from a field of the class
 to a field of a *record*, such as a dataclass. If the rows of `users` change from `User(name, phone)` to
-`User(name, age)`, `paired_places` yields these pairs:
+`User(name, age)`, `paired_fields` yields these pairs:
 
     path           old.type   new.type
     users          the table  the table
@@ -19,7 +19,7 @@ from quorate.replicated.schema.findings import Harm
 from quorate.replicated.schema.read_check import ReadCheck
 
 
-class Place(NamedTuple):
+class ShapeField(NamedTuple):
     """A field of the class, or of a record in it, as one version sees it."""
 
     path: str
@@ -63,18 +63,22 @@ class Place(NamedTuple):
         return self.field if self.record else ""
 
 
-def paired_places(old: Shape, new: Shape) -> Iterator[tuple[Place, Place]]:
-    """Yield an old and a new `Place` for each field of either version, in the class and in the records that both have.
+def paired_fields(old: Shape, new: Shape) -> Iterator[tuple[ShapeField, ShapeField]]:
+    """Yield an old and a new `ShapeField` for each field of either version, in the class and in the records that both
+    have.
 
     If a version lacks the field, the `type` of its place is None.
     """
     for key in old.fields | new.fields:
-        yield Place(key, "", key, old.fields), Place(key, "", key, new.fields)
+        yield ShapeField(key, "", key, old.fields), ShapeField(key, "", key, new.fields)
     for field in new.fields:
         for (old_name, new_name), path in _paired_records(old, new, field).items():
             before, after = old.records[old_name].fields, new.records[new_name].fields
             for key in before | after:
-                yield Place(f"{path}.{key}", old_name, key, before), Place(f"{path}.{key}", new_name, key, after)
+                yield (
+                    ShapeField(f"{path}.{key}", old_name, key, before),
+                    ShapeField(f"{path}.{key}", new_name, key, after),
+                )
 
 
 def _paired_records(old: Shape, new: Shape, field: str) -> dict[tuple[str, str], str]:
@@ -93,7 +97,7 @@ def _paired_records(old: Shape, new: Shape, field: str) -> dict[tuple[str, str],
 
 def removed_paths(old: Shape, new: Shape) -> list[str]:
     """The paths of the fields that only the old version has."""
-    return [place.path for _, place in paired_places(old, new) if not place.type]
+    return [side.path for _, side in paired_fields(old, new) if not side.type]
 
 
 def declares(shape: Shape, path: str) -> bool:

@@ -140,7 +140,8 @@ def anchors_of(page: Path) -> list[str]:
 def test_a_section_that_a_message_names_is_there() -> None:
     """Errors and warnings send their reader to the manual."""
     link = re.compile(r"\b((?:start|applications|operations|reference|internals)/[\w-]+\.md)#([\w-]+)")
-    named = {found for path in sources() for found in link.findall(source_text(path))}
+    product = [path for path in sources() if not name(path).startswith("tests/")]
+    named = {found for path in product for found in link.findall(source_text(path))}
 
     assert named
     assert {(page, anchor) for page, anchor in named if anchor not in anchors_of(ROOT / "docs" / page)} == set()

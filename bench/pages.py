@@ -129,13 +129,16 @@ def read[T](path: Path, kind: type[T]) -> T:
 
 
 def headlines(folder: Path) -> str:
-    """The README's figures: some rows of the page, and each benchmark's row with the lowest ratio beside PostgreSQL."""
+    """The README's figures: some calls, the gateway's loads, and the lowest ratios on small and large tables."""
     results = [read(folder / file, CallsResult) for file in (CALLS, MILLION) if (folder / file).exists()]
     chosen, worst = [], []
     for result in results:
         measured = [row for row in result.comparisons if row.baseline.startswith("PostgreSQL")]
         chosen += [row for row in measured if (row.load, row.delay_ms) in HEADLINE_LOADS]
         worst.append(min(measured, key=attrgetter("ratio")))
+    if (folder / GATEWAY).exists():
+        results.append(read(folder / GATEWAY, CallsResult))
+        chosen += [row for row in results[-1].comparisons if row.load.endswith("from threads")]
     rows = [
         (
             row.load,
@@ -147,7 +150,8 @@ def headlines(folder: Path) -> str:
     ]
     heads = "Calls a second", "Between hosts", "Quorate", f"PostgreSQL {results[0].postgres}", "Ratio"
     sentences = [_worst_loop(read(folder / WIDE, Figures))] if (folder / WIDE).exists() else []
-    sentences.append(f"The table is of {_build(results[0].machine)}.")
+    builds = dict.fromkeys(_build(result.machine) for result in results)
+    sentences.append(f"The table is of {', and of '.join(builds)}.")
     return markdown(heads, rows) + "\n\n" + "\n".join(sentences)
 
 

@@ -22,6 +22,7 @@ from scripts.checks import missing_stages
 VERSION = "transport/version.py"
 CHANGELOG = "CHANGELOG.md"
 UPGRADES = "docs/operations/upgrades.md"
+RESULTS = "docs/results"
 BUILT = ("dist", "build/site")
 PROJECT_TESTS = "tests/unit/project"
 DATA_TESTS = [f"tests/cluster/upgrades/test_old_{name}.py" for name in ("data", "market", "post", "forum")]
@@ -45,6 +46,10 @@ def release(root: Path) -> str:
         edit(tree, CHANGELOG, f"{heading}In development.", f"{heading}Released on {datetime.now(UTC):%Y-%m-%d}.")
         # A commit cannot contain its own id, and a clone may have no tags. So `begin` fills the id in.
         edit(tree, UPGRADES, "| in development |", "| this release |")
+        # The figures are measured before the release exists. Each result keeps the commit that it is of.
+        for result in (tree / RESULTS).glob("*.json"):
+            result.write_bytes(result.read_bytes().replace(f'"{version}.dev0"'.encode(), f'"{version}"'.encode()))
+        run(tree, "bench.pages")
         run(tree, "scripts.reference")
         run(tree, "tests.releases.make", f"tests/releases/{version}.tar.xz")
         made = commit(tree, f"Release {version}", "Later releases are tested against this commit and its data.")

@@ -75,6 +75,17 @@ def test_a_release_is_made_once_and_found_without_its_tag(root, tmp_path, monkey
     assert releases.commit_of("9.9.0") == made
 
 
+def test_a_release_gives_its_name_to_its_own_figures(root):
+    results = root / release.RESULTS
+    results.mkdir()
+    (results / "new.json").write_text('{"quorate": "9.9.0.dev0"}')
+    (results / "old.json").write_text('{"quorate": "9.8.0"}')
+    commit(root, "Measure", "")
+    release.release(root)
+
+    assert [file.read_text() for file in sorted(results.iterdir())] == ['{"quorate": "9.9.0"}', '{"quorate": "9.8.0"}']
+
+
 def test_a_refusal_or_a_failure_leaves_nothing_to_undo(root, monkeypatch):
     def assert_fails(why):
         before = state(root)

@@ -17,4 +17,7 @@ The rest are not actors:
 - server/: one server, which starts and stops the tree
 - config.py: a server's settings
 - shared/: what several actors know of their server
+
+A *deployment* is the servers that an operator means to be one cluster, such as production or staging. Two clusters are
+of different deployments if they share neither a cluster name nor the DNS names of their peers.
 """

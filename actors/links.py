@@ -1,9 +1,9 @@
 """The links actor: it owns the sockets to other servers and clients, so that its supervisor can restart them.
 
-The *links* are those sockets (transport/links/), and a *frame* is an encoded message. Frames do not pass through this
-actor's mailbox, because that would double the cost of a message. Once the links are attached to the actor system
-(actors/runtime/system.py), a sender hands its frames straight to them. `_on_frames` puts those that arrive straight
-into the receiver's mailbox. This actor's own mailbox gets only orders about the links, such as to use new keys.
+Frames do not pass through this actor's mailbox, because that would double the cost of a message. Once the links are
+attached to the actor system (actors/runtime/system.py), a sender hands its frames straight to them. `_on_frames` puts
+those that arrive straight into the receiver's mailbox. This actor's own mailbox gets only orders about the links, such
+as to use new keys.
 
 The actor passes on what the links notice. A broken link is told to Raft, and a link that cannot be made is told to
 gossip. If a server's process is known to have ended, both are told, and the open asks to that server fail.

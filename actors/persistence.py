@@ -8,10 +8,9 @@ There are some exceptions. The Raft actor writes the file `applying` itself, bec
 never synced (actors/raft/apply/own_machine.py). The backups' actors write the hint `watched`, and temporary files. And
 the node opens the directory before the actors start, and changes it for a recovery, but only while they are stopped.
 
-Most handlers only queue a *job*, which is a generator that runs on the event loop. Each function that it yields runs in
+Most handlers only queue a job, which is a generator that runs on the event loop. Each function that it yields runs in
 the disk's thread, and the job goes on once that returns. If the function raises, so does the `yield`. An exception that
-leaves a job crashes the actor, and `StartAnew` is the exception that asks for a restart on purpose. An *incarnation* is
-one run of an actor, from its start to its end.
+leaves a job crashes the actor, and `StartAnew` is the exception that asks for a restart on purpose.
 
 The actor follows these rules:
 
@@ -39,9 +38,8 @@ The actor follows these rules:
 10. A file whose checkpoint has failed refuses writes (storage/disk/sqlite_file.py). The actor retries that checkpoint,
     and any refused write to serf.db, every second. Until they succeed, the Raft actor reports the failure.
 
-Raft numbers its writes by `sequence` within each of its incarnations. To *fold* a file's log is to make SQLite's
-checkpoint, which copies its write-ahead log into the database. That log is not Raft's. To *shrink* a file is to give
-its free pages back to the disk, which the actor does in small steps.
+Raft numbers its writes by `sequence` within each of its incarnations. Folding concerns SQLite's write-ahead log, and
+not Raft's log. The actor also shrinks the files, by giving their free pages back to the disk in small steps.
 
 The disk's errors are all `StorageError`s. A `WriteError` means that nothing of the write was kept (rule 3), and
 `FullAtSync` is the case of rule 5. Any other one falls under rule 4 or 7.
@@ -584,6 +582,6 @@ class PersistenceActor(Actor):
 
 
 def _on_loop(work: Callable[..., None], *arguments: object) -> Job:
-    """A job that needs no thread, only its place in the order."""
+    """A job that needs no thread, only its position in the queue."""
     work(*arguments)
-    yield from ()  # This makes the function a generator, so that `work` runs only when the job's turn has come.
+    yield from ()  # This makes the function a generator, so that `work` runs only when the job has come up.

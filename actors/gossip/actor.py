@@ -13,10 +13,6 @@ the members in serf.db. After a restart, the actor loads serf.db and contacts th
 The actor also does the slow work that the core asks for, and reports each result back to the core. It looks up DNS
 names, has Raft found a cluster, and consults the actor `mark`, which manages the ownership lease at the backup target.
 `SerfWriter`, at the end of this file, does all reading and writing of serf.db.
-
-A member's *incarnation* is a counter that the member raises at each start, and whenever it refutes a suspicion. Records
-with a higher incarnation replace older ones, so a number must never be used twice. *Lamport times* are counters that
-order joins, leaves and user events. The *links* are the actor that carries messages between servers.
 """
 
 import asyncio
@@ -95,8 +91,8 @@ class GossipTick(Struct, frozen=True):
 class GossipActor(Actor):
     """Connects the gossip core to the clock, the disk and the other actors.
 
-    The timer is set again at the end of each turn, which is one batch of messages. Code that calls the core from a task
-    runs outside a turn, so it has to call `_arm` itself.
+    The timer is set again at the end of each turn. Code that calls the core from a task runs outside a turn, so it has
+    to call `_arm` itself.
     """
 
     def __init__(
@@ -476,9 +472,10 @@ def outlook(beginning: InitialState) -> str:
 class SerfWriter:
     """Writes serf.db by way of the persistence actor.
 
-    Incarnations and the Lamport clock must not go back at a restart. So they are *reserved* in blocks: the file has a
-    number above those in use, and the next run begins there. The members and the times of events are less critical, so
-    they are gathered for a moment and written together. That leaves the disk free for Raft.
+    Incarnations and the Lamport clock must not go back at a restart, because no number may be used twice. So they are
+    reserved in ranges: the file has a number above those in use, and the next run begins there. The members and the
+    times of events are less critical, so they are gathered for a moment and written together. That leaves the disk free
+    for Raft.
     """
 
     def __init__(self, context: Context) -> None:
@@ -579,7 +576,7 @@ def _known_member(member: MemberState) -> KnownMember:
 
 
 def _remembered_state(member: KnownMember) -> MemberState:
-    """A stored member as a record. Its Lamport time is not kept, so whatever is heard of it now is later."""
+    """A stored member as a state. Its Lamport time is not kept, so whatever is heard of it now is later."""
     liveness = Liveness.DEAD if member.status == MemberStatus.FAILED else Liveness.ALIVE
     intent = Intent.LEAVING if member.status == MemberStatus.LEAVING else Intent.JOIN
     return MemberState(member.id, member.name, member.address, member.tags, member.incarnation, 0, liveness, intent)

@@ -37,15 +37,13 @@ One case remains: N empty servers know of no other server, and no other server r
 backup target can tell them that this is not a first start. Without a target they found a cluster, and the two clusters
 report each other when they meet.
 
-A *founder* is one of these empty servers. The *ownership lease* is a record in the backup target that says which
-cluster uses the target, and the actor `mark` reads it for this module. The code has these further words:
+The actor `mark` reads the ownership lease for this module. The code has these further words:
 
 - A *seed* is an address from which a founder has to answer.
-- A *call* is a `Join` from a member of an existing cluster. The caller is *intended* if this server should join that
-  cluster. Such a caller is *followed*, which means that this server asks to join and founds nothing.
-- The *gate* is the target's permission of rule 4. A server is *gated* if it has a backup target.
+- A caller is *intended* if this server should join that cluster. This server then follows it: it asks to join, and
+  founds nothing.
+- The *gate* is the target's permission of rule 4. It applies only to a server with a backup target.
 - A silent seed, or a name without an address, is *passed* if rule 2 allows leaving it out.
-- A cluster is *replaced* once a successor has restored its backups and taken over the target.
 - `Joiner` (join.py) asks peers to let this server in. Durations such as `listen_s` are settings (config.py).
 """
 

@@ -4,8 +4,8 @@ The name keeps a server from joining another cluster that has the same key. Each
 gossip spreads it, and stores it in serf.db with the other tags. A server gets the tag only after it has a cluster, so
 that a server which is turned away stores no name.
 
-A name is *written* as NAME, or as OLD:NEW while a cluster is being renamed. Its *present* name is NAME or NEW. The
-*given* name comes from this start's option, and the *stored* name from serf.db. An empty text means no name.
+A name is written as NAME, or as OLD:NEW while a cluster is being renamed, and `present` returns NAME or NEW. `given`
+comes from this start's option, and `stored` from serf.db. An empty text means no name.
 """
 
 import re

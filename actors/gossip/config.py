@@ -3,11 +3,8 @@
 The formulas are memberlist's and Lifeguard's (arXiv 1707.00788); where a default differs from memberlist's, the field
 says why. Where a formula speaks of n, it means the members that are not known to be gone, this server included.
 
-A member that misses a probe is first *suspected*, and has time to object before it counts as failed. A *confirmation*
-is a further member's report of the same suspicion. A server's *health score* rises when the server seems to be slow
-itself. *Push/pull* is the exchange of all records between two members. A *call* is a member's invitation to empty
-servers that might otherwise found a second cluster. A *digest* is a hash of the members that a server knows, which it
-sends with each answer to a probe.
+A *confirmation* is a further member's report of the same suspicion, and push/pull is memberlist's name for a state
+exchange.
 """
 
 from collections.abc import Mapping
@@ -45,9 +42,9 @@ class GossipConfig:
         gossip_to_dead_s: how long after its failure a member is still told, so that it can object.
         retransmit_mult: a change is sent retransmit_mult * ceil(log10(n + 1)) times, and is new for half of them.
         message_bytes: about how many bytes of changes one message carries.
-        push_pull_interval_s: how often a server compares all its records with a random member's, and exchanges them if
-            they differ. The interval is twice as long above 32 members, three times as long above 64, and so on. A
-            differing digest starts an exchange too, but at most once in a tenth of the interval.
+        push_pull_interval_s: how often a server compares all its member states with a random member's, and exchanges
+            them if they differ. The interval is twice as long above 32 members, three times as long above 64, and so
+            on. A differing digest starts an exchange too, but at most once in a tenth of the interval.
         query_mult: a query waits for answers gossip_interval_s * query_mult * ceil(log10(n + 1)), as Serf's.
 
     Joining and leaving:
@@ -55,9 +52,8 @@ class GossipConfig:
         join_retry_min_s, join_retry_max_s: attempts to one address start this far apart and back off to this, for ever.
             All members look for a failed member, so above 8 members the pause between those attempts grows by n / 8.
         call_interval_s: how often a member calls each address at which founders would wait, unless a live member has
-            that address (second_cluster.py). *Founders* are empty servers that are about to create a cluster.
-        listen_s: how long founders that have found each other wait for such a call. It covers the longest pause between
-            two dials of a link, a handshake and call_interval_s.
+            that address (second_cluster.py). listen_s: how long founders that have found each other wait for such a
+            call. It covers the longest pause between two dials of a link, a handshake and call_interval_s.
         leave_timeout_s: how long a leave waits for acknowledgements.
         left_reap_s, failed_reap_s: when a member that left, or failed, is forgotten.
         app: what the state machine is called (actors/shared/app.py); a server with another one is not let in.

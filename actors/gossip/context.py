@@ -2,8 +2,7 @@
 
 The core does no I/O. A part that wants something done appends an *effect* to `GossipState.out`, such as a message to
 send or a line to log, and the core (core.py) returns the effects to the actor after each event. `Wanted` and
-`InitialState` are what the actor gives the core at the start. A *record* is what is known of one member, and its
-*incarnation* and *Lamport time* are the counters that say which of two records is newer (member.py).
+`InitialState` are what the actor gives the core at the start.
 """
 
 from collections import Counter, defaultdict, deque
@@ -59,7 +58,7 @@ class Wanted(Struct, frozen=True):
 
     peers: tuple[str, ...] = ()
     expect: int = 0
-    """How many servers, the *founders*, start a cluster together if there is none. With 0, this server only joins."""
+    """How many founders start a cluster together if there is none. With 0, this server only joins."""
     replay: bool = False
     """Whether a new server asks for the user events from before it joined."""
     answers: Callable[[str], bool] = _nobody
@@ -91,7 +90,7 @@ class InitialState(Struct, frozen=True):
     cluster_id: str
     """The cluster's id; "" for none yet."""
     clock: int
-    """The highest Lamport time that an earlier run may have used. A block of further times is reserved on disk."""
+    """The highest Lamport time that an earlier run may have used. A range of further times is reserved on disk."""
     reserved: int
     """The highest incarnation that is reserved on disk, and so may be used."""
     event_clock: int = 0
@@ -207,7 +206,7 @@ class GossipState:
         self.rng = rng
         self.members = MemberTable(own, rng)
         self.broadcasts = Broadcasts(self.members, config)
-        """The members whose changed records are still to be spread. `user_broadcasts` has user events and queries."""
+        """The members whose changed states are still to be spread. `user_broadcasts` has user events and queries."""
         self.user_broadcasts = UserBroadcasts(self.members, config)
         self.awareness = Awareness(config.health_max)
         self.coordinates = Coordinates(rng)

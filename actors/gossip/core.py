@@ -9,8 +9,8 @@ probe could time out while its answer is in the queue. These methods never raise
 `GossipState.out`. Each event begins with `_wake`, which takes pauses of this process out of the time, and ends with
 `_finish`, which reacts to changed members and returns the effects.
 
-A *record* is what is known of one member (member.py). Lifeguard's *health score*, `awareness`, rises when this server
-seems slow itself, and then lengthens the timeouts of its probes.
+Lifeguard's *health score*, `awareness`, rises when this server seems slow itself, and then lengthens the timeouts of
+its probes.
 """
 
 from math import inf
@@ -212,7 +212,7 @@ class Swim:
         return self._finish(now)
 
     def force_leave(self, now: float, name: str, *, prune: bool = False) -> tuple[MemberState, list[Effect]]:
-        """Declare that a failed member has left, and return its new record with the effects. Raises ForceLeaveError.
+        """Declare that a failed member has left, and return its new state with the effects. Raises ForceLeaveError.
 
         `name` may also be an id. With `prune`, all members stop showing it, which also works for one that has left.
         """
@@ -309,7 +309,7 @@ class Swim:
 
     @property
     def tags(self) -> dict[str, str]:
-        """This server's own tags, including a change that is not in its record yet."""
+        """This server's own tags, including a change that is not in its state yet."""
         return self._local.tags
 
     @property
@@ -343,8 +343,8 @@ class Swim:
             self._shared.send(source.address, messages.Stranger(ping.sequence, ping.target))
             return
         self._learn(now, source, ping.states)
-        # The answer has the pinger's own record if it is not alive here, so that it can refute that. It has this
-        # server's record if the ping had one, because the pinger's may be outdated.
+        # The answer has the pinger's own state if it is not alive here, so that it can refute that. It has this
+        # server's state if the ping had one, because the pinger's may be outdated.
         pinger = self._members.get(source.id)
         first = [] if pinger is None or pinger.status is MemberStatus.ALIVE else [pinger.id]
         if any(member.id == self._members.own_id for member in ping.states):

@@ -1,12 +1,10 @@
 """Dissemination: broadcasts go to a few members at a time, and pairs of members periodically exchange full state.
 
-News waits in two queues. `Broadcasts` has the members whose records have changed, and `UserBroadcasts` has user events
+News waits in two queues. `Broadcasts` has the members whose states have changed, and `UserBroadcasts` has user events
 and queries. The `Gossiper` sends from both queues whenever the `GossipTimer` is due. If a member still misses
 something, a comparison of digests reveals that, and a `StateExchange` repairs it.
 
-A *record* is what is known of one member (member.py), and its *weight* is about its size in bytes. A *digest* is a hash
-of the records that a server knows (members.py). Broadcasts also *piggyback* on probes and their answers, which means
-that they fill the spare room of those messages.
+A member state's `weight` is about its size in bytes. Broadcasts also fill the spare room in probes and their answers.
 """
 
 from itertools import islice
@@ -36,7 +34,8 @@ LIGHTEST: Final = 16
 AHEAD: Final = 5
 """How many rounds of gossip a member may send early, beyond its one round per interval (`GossipTimer`, rule 2)."""
 STATES_PER_PART: Final = 500
-"""The most records in one message. A larger state travels in parts, each of which can be merged without the others."""
+"""The most member states in one message. A larger state travels in parts, each of which can be merged without the
+others."""
 
 
 class _BroadcastQueue[T]:
@@ -83,25 +82,25 @@ class _BroadcastQueue[T]:
 
 
 class Broadcasts(_BroadcastQueue[str]):
-    """The ids of the members whose record has changed, the newest first.
+    """The ids of the members whose state has changed, the newest first.
 
-    The record is looked up only when it is sent, so the queue never spreads an outdated one.
+    The state is looked up only when it is sent, so the queue never spreads an outdated one.
     """
 
     def add(self, member_id: str) -> None:
-        """Queue a member's changed record, resetting its transmission count if it is queued already."""
+        """Queue a member's changed state, resetting its transmission count if it is queued already."""
         self._put(member_id, member_id)
 
     def take(self, now: float, *, first: Iterable[str] = ()) -> list[MemberState]:
-        """The records for one message: those of the ids in `first`, and then queued ones up to `message_bytes`.
+        """The states for one message: those of the ids in `first`, and then queued ones up to `message_bytes`.
 
-        A queued record stays in the queue until it has been taken `retransmit_limit` times.
+        A queued state stays in the queue until it has been taken `retransmit_limit` times.
         """
         wanted = {state.id: state for member_id in first if (state := self._members.get(member_id)) is not None}
         room = self._config.message_bytes - sum(state.weight for state in wanted.values())
         for member_id in self._head():
             state = self._members.get(member_id)
-            # One record always fits, or a large one would never be told.
+            # One state always fits, or a large one would never be told.
             if state is None or (wanted and state.weight > room):
                 continue
             room -= state.weight
@@ -110,11 +109,11 @@ class Broadcasts(_BroadcastQueue[str]):
         return [self.aged(state, now) for state in wanted.values()]
 
     def aged(self, state: MemberState, now: float) -> MemberState:
-        """Add to a record how long its member has been gone, so that a newcomer forgets it when the others do."""
+        """Add to a state how long its member has been gone, so that a newcomer forgets it when the others do."""
         return state if state.is_live else replace(state, age_s=int(self._members.age_s(state.id, now)))
 
     def _head(self) -> list[str]:
-        """The first ids of the queue, more than fit into a message: no record weighs less than 32 bytes."""
+        """The first ids of the queue, more than fit into a message: no state weighs less than 32 bytes."""
         ids = (member_id for sends in sorted(self._levels) for member_id in reversed(self._levels[sends].values()))
         return list(islice(ids, self._config.message_bytes // 32 + 1))
 
@@ -198,21 +197,21 @@ class GossipTimer:
 
 
 class StateExchange:
-    """Two members tell each other all records that they know, which memberlist calls push/pull.
+    """Two members tell each other all member states that they know, which memberlist calls push/pull.
 
-    A sends B the digest of all its records. If B's digest differs, B answers with all its records, and A then sends all
-    of its own. If the digests are equal, nothing more is sent.
+    A sends B the digest of all its member states. If B's digest differs, B answers with all its member states, and A
+    then sends all of its own. If the digests are equal, nothing more is sent.
     """
 
     def __init__(self, shared: GossipState, states: MemberStates) -> None:
         self.welcomed_by = ""
-        """The id of the server that admitted this one.  Its records are not rebroadcast: the others know them."""
+        """The id of the server that admitted this one.  Its states are not rebroadcast: the others know them."""
         self._shared = shared
         self._members = shared.members
         self._states = states
 
     def begin(self, address: str) -> None:
-        """Exchange all records with a member, if it does not know the same already."""
+        """Exchange all member states with a member, if it does not know the same already."""
         self._shared.send(address, CompareMembers(self._members.whole_digest))
 
     def on_compare(self, now: float, source: Source, compare: CompareMembers) -> None:
@@ -220,7 +219,7 @@ class StateExchange:
             self.send_all(now, source.address, reply=True)
 
     def send_all(self, now: float, address: str, *, reply: bool) -> None:
-        """Send all records. With `reply`, the last part asks the receiver to send all of its own in return."""
+        """Send all member states. With `reply`, the last part asks the receiver to send all of its own in return."""
         parts = self.parts(now)
         for number, part in enumerate(parts, start=1):
             self._shared.send(address, Sync(part, reply=reply and number == len(parts)))
@@ -231,7 +230,7 @@ class StateExchange:
             self.send_all(now, source.address, reply=False)
 
     def learn(self, now: float, source: Source, states: list[MemberState], *, tell: bool) -> None:
-        """Merge the records of one message.  tell: whether to rebroadcast the new ones."""
+        """Merge the states of one message.  tell: whether to rebroadcast the new ones."""
         for state in states[:STATES_PER_PART]:
             self._states.learn_from_exchange(now, state, source.id, tell=tell)
 

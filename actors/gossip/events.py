@@ -3,9 +3,8 @@
 The Lamport times of the latest event and query are kept in serf.db, so that nothing is delivered again after a restart.
 
 An event or a query is broadcast to a few members, and each member passes it on once it hears it (dissemination.py). So
-it arrives several times, and `Recent` recognizes the copies. Each has a *Lamport time*, which is one higher than the
-highest time that its sender has heard of, the sender's *clock*. A member's *floor* is the time up to which it ignores
-everything as too old. The *teller* is the member from which something came.
+it arrives several times, and `Recent` recognizes the copies. Each has a Lamport time, which is one above its sender's
+clock. A member ignores everything up to its `floor` as too old.
 
 Members also compare their events now and then, in up to three `EventSync` messages. In step 0, A sends its floor and a
 hash of its events. If B's events above that floor have another hash, B sends them in step 1. In step 2, A sends the

@@ -50,7 +50,7 @@ class Probe(Struct):
 
 
 class Prober:
-    """Probes one member in each interval. A *round* probes every live member once, in a random order."""
+    """Probes one member in each interval. Each round probes every live member once, in a random order."""
 
     def __init__(self, shared: GossipState, states: MemberStates) -> None:
         self._shared = shared
@@ -87,7 +87,8 @@ class Prober:
             self._begin(now)
 
     def admit(self, member_id: str) -> None:
-        """Put a new or returned member at a random place of this round, so that it need not wait for the next one."""
+        """Put a new or returned member at a random position of this round, so that it need not wait for the next
+        one."""
         self._round.insert(self._shared.rng.randint(0, len(self._round)), member_id)
 
     def answered(self, sequence: int, target: str) -> bool:
@@ -140,7 +141,7 @@ class Prober:
         direct_until = now + self._awareness.scale(config.probe_timeout_s)
         probe = self._probe = Probe(target, self._shared.sequence(), now, direct_until, self._next_at)
         self._shared.counts["probes"] += 1
-        # A suspect gets its own record with the ping, so that it can refute the suspicion at once (Lifeguard's buddy).
+        # A suspect gets its own state with the ping, so that it can refute the suspicion at once (Lifeguard's buddy).
         buddy = () if target.liveness is Liveness.ALIVE else (target.id,)
         states = self._shared.broadcasts.take(now, first=buddy)
         self._shared.send(target.address, Ping(probe.sequence, target.id, states))

@@ -4,12 +4,7 @@ A server sends `Join` to an address, and gets `Joined` with the cluster's id and
 the same messages to meet again after a restart or a partition. `Joiner` decides which address is tried when, and
 `JoinHandshake` handles the three messages on both sides.
 
-A *peer* is an address or a DNS name from `--peer`. A *target* is an address that the joiner tries, and has nothing to
-do with the backup target. A *call* is a `Join` that a member sends to where founders may be waiting
-(second_cluster.py). A *neighbour* is an unrelated cluster with the same key, which has got an address that a member
-used to have. The *links* are the actor that carries messages between servers. A *founder* is an empty server that will
-create a cluster with others unless it finds one (bootstrap.py). The *ownership lease* is a record in the backup target
-that says which cluster uses it.
+A `target` is an address that the joiner tries, and has nothing to do with the backup target.
 
 Two clusters never merge: each side keeps its cluster id and reports the other (second_cluster.py).
 """
@@ -426,7 +421,7 @@ class JoinHandshake:
         return self._shared.members
 
     def on_join(self, now: float, source: Source, join: Join) -> None:
-        """Refuse a server, or add it to the members and send it the cluster's id and all records."""
+        """Refuse a server, or add it to the members and send it the cluster's id and all member states."""
         code, reason = self._refusal(now, source, join)
         if code == MYSELF:
             # An answer would not arrive: links carry nothing to their own server.
@@ -454,7 +449,7 @@ class JoinHandshake:
             self._shared.send(source.address, Sync(part, reply=False, welcome=True))
 
     def on_joined(self, now: float, source: Source, joined: Joined) -> None:
-        """Handle a welcome: adopt the cluster if this server has none, and merge the records that came with it."""
+        """Handle a welcome: adopt the cluster if this server has none, and merge the states that came with it."""
         if not joined.cluster_id:
             return
         if self._shared.cluster_id and self._shared.cluster_id != joined.cluster_id:
@@ -472,7 +467,7 @@ class JoinHandshake:
         self._calls.answered(joined.nonce, source.id)
         met = self._members.get(source.id)
         alone = len(self._members) == 1
-        # A newcomer does not broadcast the records that it gets, also in later parts, because the others know them.
+        # A newcomer does not broadcast the states that it gets, also in later parts, because the others know them.
         self._exchange.welcomed_by = source.id if alone else ""
         self._exchange.learn(now, source, joined.states, tell=not alone)
         if self._joiner.answered(now, joined.nonce, source.id) and (met is None or not met.is_live):
@@ -591,7 +586,7 @@ class JoinHandshake:
             )
         elif code != NOT_READY:
             self._shared.note_once(WARNING, f"refused to let {source.address} join: {reason}")
-            # A record that is not sound may hold anything.
+            # A state that is not sound may hold anything.
             self._shared.turned_away.add(now, source.address, "" if code == UNSOUND else join.member.name, reason)
         self._shared.send(
             source.address,
@@ -607,7 +602,7 @@ class JoinHandshake:
         )
 
     def _declines_name(self, now: float, source: Source, joined: Joined) -> bool:
-        """Reject a welcome if its records show a cluster of another name, and return whether it was rejected.
+        """Reject a welcome if its member states show a cluster of another name, and return whether it was rejected.
 
         Usually the member refuses the `Join` itself, but it cannot do so before it has learned its cluster's name.
         """

@@ -1,8 +1,8 @@
 """Announces that this server leaves, and finds the member that an operator wants to force out (`to_force`).
 
-A leave has *phases*. The server first announces "leaving", and then "left" once Raft has removed it, or "stay" if the
+A leave has phases. The server first announces "leaving", and then "left" once Raft has removed it, or "stay" if the
 leave is called off. actors/reconciler/leaving.py coordinates these steps. For each phase, this server changes the
-intent in its own record (member.py), sends the record directly to the live members, and repeats that until they answer
+intent in its own state (member.py), sends the state directly to the live members, and repeats that until they answer
 or the time is up. The effect `LeaveDone` then reports who has answered.
 """
 

@@ -1,11 +1,12 @@
 """The `MemberState` holds what gossip knows about one server, and determines that server's status.
 
-Members tell each other about servers only through records. A record has two parts. Each part can only increase, so it
-does not matter in which order records arrive.
+Members tell each other about servers only through member states. A state has two parts. Each part can only increase, so
+it does not matter in which order states arrive.
 
-1. The *liveness* has an incarnation number. A record with a higher incarnation replaces everything, including the name,
-   address and tags. Within one incarnation, dead overrides suspect, and suspect overrides alive. Only the server itself
-   raises its incarnation, which is how it refutes a suspicion (SWIM, 4.2).
+1. The liveness has an *incarnation number*, which is unrelated to the incarnations of an actor. A state with a higher
+   incarnation replaces everything, including the name, address and tags. Within one incarnation, dead overrides
+   suspect, and suspect overrides alive. Only the server itself raises its incarnation, at each start and to refute a
+   suspicion (SWIM, 4.2).
 2. The *intent* says whether the server last joined or left, and at which *Lamport time*. That is a counter which each
    server keeps above all times that it has heard. The later intent wins.
 """
@@ -25,7 +26,7 @@ TAG_CHARS_MAX = 512
 EVIDENCE_CHARS_MAX = 200
 ACCUSERS_MAX = 8
 # The limit of incarnations and Lamport times. It is far below 64 bits, because other members count on from the value
-# that a record claims.
+# that a state claims.
 COUNTER_MAX = 2**53
 _DIGEST_BYTES = 8
 DIGEST_MODULUS = 2 ** (8 * _DIGEST_BYTES)
@@ -63,7 +64,7 @@ class Intent(IntEnum):
     LEAVING = 1
     LEFT = 2
     PRUNED = 3
-    """The member has left, and is no longer shown. Its record is kept, so that outdated news cannot bring it back."""
+    """The member has left, and is no longer shown. Its state is kept, so that outdated news cannot bring it back."""
 
 
 class Accusation(Struct, frozen=True, array_like=True):
@@ -81,7 +82,7 @@ class Accusation(Struct, frozen=True, array_like=True):
 class MemberState(Struct, frozen=True, array_like=True):
     """What is known of one server, in the form it travels in.
 
-    It is encoded as an array without field names, because two members may exchange a thousand records at once.
+    It is encoded as an array without field names, because two members may exchange a thousand member states at once.
     """
 
     id: str
@@ -124,7 +125,7 @@ class MemberState(Struct, frozen=True, array_like=True):
 
     @property
     def whole_digest(self) -> int:
-        """A hash that also covers the liveness and the accusers, for deciding whether to exchange all records."""
+        """A hash that also covers the liveness and the accusers, for deciding whether to exchange all member states."""
         accusers = sorted(accusation.by for accusation in self.accusers)
         text = f"{self.id} {self.incarnation} {self.intent} {self.lamport} {self.liveness} {accusers}"
         return int.from_bytes(blake2b(text.encode(), digest_size=_DIGEST_BYTES).digest(), "big")
@@ -152,7 +153,7 @@ class GossipMember(Struct, frozen=True):
 
 
 def state_error(state: MemberState) -> str:
-    """Which limit a record breaks, or "".  Such a record is dropped, since no correct member sends one."""
+    """Which limit a state breaks, or "".  Such a state is dropped, since no correct member sends one."""
     if not (0 < len(state.id) <= ID_CHARS_MAX and 0 < len(state.name) <= NAME_CHARS_MAX):
         return "the id or the name has an invalid length"
     if not 0 < len(state.address) <= ADDRESS_CHARS_MAX:
@@ -171,7 +172,7 @@ def state_error(state: MemberState) -> str:
 
 
 def merge(known: MemberState, state: MemberState) -> MemberState:
-    """Merge two records about a member.  Returns `known` itself if the other adds nothing."""
+    """Merge two states about a member.  Returns `known` itself if the other adds nothing."""
     if state.incarnation > known.incarnation:
         # The intent is merged separately below, because it goes by the Lamport time and not by the incarnation.
         merged = replace(state, lamport=known.lamport, intent=known.intent, age_s=0)
@@ -186,7 +187,7 @@ def merge(known: MemberState, state: MemberState) -> MemberState:
 
 def _merge_liveness(known: MemberState, state: MemberState) -> MemberState:
     accusers = known.accusers
-    # A dead member gets no further accusers, because each one would change the record and have it broadcast again.
+    # A dead member gets no further accusers, because each one would change the state and have it broadcast again.
     if state.liveness is not Liveness.ALIVE and known.liveness is not Liveness.DEAD:
         accusers = add_accusers(accusers, state.accusers)
     liveness = max(known.liveness, state.liveness)

@@ -1,12 +1,12 @@
 """The table of the members that this server knows of through gossip: the latest `MemberState` of each, by id.
 
-Only the id is unique.  A server that restarts with an empty data directory has a new id, but its old name and address.
-So the table also tracks which member *holds* each name and each address.  All changes pass through `put` and `remove`,
+Only the id is unique. A server that restarts with an empty data directory has a new id, but its old name and address.
+So the table also tracks which member holds each name and each address. All changes pass through `put` and `remove`,
 which keep those indexes, the count of live members and the digests up to date.
 
-A member is *live* unless it is dead or has left, so a suspect member is live. A *pruned* member has been removed with
-`force-leave --prune`. It is not shown, but its record stays for a while so that outdated news cannot bring it back. The
-digests are sums of a hash of each record, so two servers can compare their tables with one number.
+A suspect member still counts as live. A *pruned* member has been removed with `force-leave --prune`. It is not shown,
+but its state stays for a while so that outdated news cannot bring it back. The digests are sums of a hash of each
+state, so two servers can compare their tables with one number.
 """
 
 from typing import TYPE_CHECKING
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 _SMALL = 64
 _DRAWS_PER_CHOICE = 4
 FLICKER_S = 1.0
-"""A member that was gone for less than this keeps its place among those with its name (`holder_of_name`)."""
+"""A member that was gone for less than this keeps its rank among those with its name (`holder_of_name`)."""
 
 
 class MemberTable:
@@ -37,7 +37,8 @@ class MemberTable:
         self.digest = own.digest
         """Sum of the digests of all live members, modulo 2**64: equal for two servers that see the same."""
         self.whole_digest = own.whole_digest
-        """The digest of all records, of dead members too.  Two servers with the same one have nothing to exchange."""
+        """The digest of all member states, of dead members too. Two servers with the same one have nothing to
+        exchange."""
         self._states: dict[str, MemberState] = {own.id: own}
         self._since: dict[str, float] = {}
         """By id, when the member's present status began."""
@@ -85,7 +86,7 @@ class MemberTable:
 
     def last_holders(self) -> dict[str, MemberState]:
         """Who has each address, or had it last.  Members that had gone before this run knew them count too."""
-        # A later record replaces an earlier one in the dict, so live members and recent changes win.
+        # A later state replaces an earlier one in the dict, so live members and recent changes win.
         in_order = sorted(self._states.values(), key=lambda state: (state.is_live, self._since.get(state.id, 0.0)))
         return {state.address: state for state in in_order}
 
@@ -114,7 +115,7 @@ class MemberTable:
         return sorted(map(self.name_of, member_ids))
 
     def put(self, state: MemberState, since: float) -> None:
-        """Add or replace a member. since: when its status began, if the record changes it."""
+        """Add or replace a member. since: when its status began, if the state changes it."""
         known = self._states.get(state.id)
         if known is None:
             self._order.append(state.id)
@@ -171,12 +172,12 @@ class MemberTable:
         return list(chosen.values())
 
     def _take_name(self, state: MemberState, now: float) -> None:
-        """Put a member last among those with its name, unless it still has a place there. Drop those that are gone."""
+        """Put a member last among those with its name, unless it still has a rank there. Drop those that are gone."""
         holders = tuple(other for other in self._names.get(state.name, ()) if self._holds_on(other, now))
         self._names[state.name] = holders if state.id in holders else (*holders, state.id)
 
     def _holds_on(self, member_id: str, now: float) -> bool:
-        """Whether a member keeps its place among those with its name."""
+        """Whether a member keeps its rank among those with its name."""
         state = self._states.get(member_id)
         return state is not None and (state.is_live or self.age_s(member_id, now) < FLICKER_S)
 
@@ -186,7 +187,7 @@ class MemberTable:
             self._names[state.name] = others
 
     def _count(self, state: MemberState | None, sign: int) -> None:
-        """Add a record to the count and the digests (sign 1), or take it out of them (sign -1)."""
+        """Add a state to the count and the digests (sign 1), or take it out of them (sign -1)."""
         if state is None:
             return
         self.whole_digest = (self.whole_digest + sign * state.whole_digest) % DIGEST_MODULUS

@@ -4,12 +4,9 @@ Every message identifies members by their ids, because a name or an address can 
 events and queries have separate Lamport clocks.
 
 `@message` registers a class under its name on the wire. An `urgent` message overtakes the others, and an `owed` one is
-accepted even by a full mailbox. An *ask* is a message whose sender waits for a reply. `field(name=...)` keeps the older
-name of a field on the wire.
+accepted even by a full mailbox. `field(name=...)` keeps the older name of a field on the wire.
 
-A *record* is what is known of one member (member.py). A *relay* is a member that probes or delivers on behalf of
-another. `ltime` is a Lamport time, a counter by which events are ordered. The actor `mark` manages the ownership lease
-at the backup target. This file also checks the limits of user events and queries (`event_error`, `query_error`).
+`ltime` is a Lamport time. This file also checks the limits of user events and queries (`event_error`, `query_error`).
 """
 
 from hashlib import blake2b
@@ -178,7 +175,7 @@ MYSELF = "myself"
 """The `Join` has reached its own sender."""
 ID_TAKEN = "id_taken"
 UNSOUND = "unsound"
-"""The `Join` has an invalid record or cluster name."""
+"""The `Join` has an invalid state or cluster name."""
 
 LeavePhase = Literal["leaving", "left", "stay"]
 
@@ -249,9 +246,9 @@ class Gossip(Struct, frozen=True):
 
 @message("gossip.compare", urgent=True)
 class CompareMembers(Struct, frozen=True, array_like=True):
-    """Starts an exchange of all records, which memberlist calls push/pull.
+    """Starts an exchange of all member states, which memberlist calls push/pull.
 
-    `digest` is a hash of all the sender's records. If the receiver's differs, it answers with `Sync`.
+    `digest` is a hash of all the sender's member states. If the receiver's differs, it answers with `Sync`.
     """
 
     digest: int
@@ -259,9 +256,10 @@ class CompareMembers(Struct, frozen=True, array_like=True):
 
 @message("gossip.sync", urgent=True)
 class Sync(Struct, frozen=True):
-    """One part of all the records that the sender knows.
+    """One part of all the states that the sender knows.
 
-    `reply` asks the receiver to answer with all its own records. `welcome` marks those that did not fit into `Joined`.
+    `reply` asks the receiver to answer with all its own member states. `welcome` marks those that did not fit into
+    `Joined`.
     """
 
     states: list[MemberState] = field(name="claims")
@@ -293,7 +291,7 @@ class EventSync(Struct, frozen=True):
 
 @message("gossip.notice", urgent=True)
 class LeaveNotice(Struct, frozen=True):
-    """The sender's own record on leaving, to be acknowledged."""
+    """The sender's own state on leaving, to be acknowledged."""
 
     sequence: int
     member: MemberState = field(name="claim")
@@ -307,9 +305,6 @@ class LeaveNoticeAck(Struct, frozen=True):
 
 
 # --- between servers: joining ---
-
-# *Founders* are empty servers that create a cluster together. A *deployment* is the servers that an operator means to
-# be one cluster. A *successor* is a new cluster that has restored an old cluster's backups, and so has *replaced* it.
 
 
 class SeedAddresses(Struct, frozen=True):

@@ -1,7 +1,6 @@
 """Decides which server stays when two live servers have the same name or the same id.
 
-Both cases end with the effect `EndProcess` on the server that has to yield. A *record* is what gossip knows about one
-member, and its *incarnation* is a counter that only the member itself raises, also at each start (member.py).
+Both cases end with the effect `EndProcess` on the server that has to yield.
 """
 
 from heapq import nsmallest
@@ -55,10 +54,10 @@ class NameConflicts:
     it is alive (`confirms_life`), because it may have died a moment ago, and the new server may be its replacement.
 
     Two servers can still end up with one name. They may have joined at the same time through different members, or
-    during a partition, or an old process may resume after its name was given away. Each of these *rivals* then asks the
-    other members, the *judges*, which server they know under that name, as Serf does. The rival with fewer votes stops,
-    and in a tie the one with the higher id stops. It keeps its id, its data and its vote in Raft, so it can be
-    restarted under another name.
+    during a partition, or an old process may resume after its name was given away. Each of these rivals then asks the
+    other members which server they know under that name, as Serf does. The rival with fewer votes stops, and in a tie
+    the one with the higher id stops. It keeps its id, its data and its vote in Raft, so it can be restarted under
+    another name.
 
     Nothing is decided until two counts in a row have had the same judges and the same outcome, because the members need
     a moment to agree after a partition has healed.
@@ -217,13 +216,13 @@ def _label(member: MemberState) -> str:
 class IdConflicts:
     """Makes sure that an id belongs to one live server, if a second process runs on a copy of its data directory.
 
-    Otherwise the two would refute each other's records forever, and the member's address would flip back and forth.
+    Otherwise the two would refute each other's states forever, and the member's address would flip back and forth.
     Raft would be unsafe too, because one vote would have two disks behind it. So as soon as one of them has proof of
     the other, they tell each other how long they have been running. The younger process ends, because the older one is
     the server that the others know. Only durations are compared, so the clocks need not agree.
 
-    The proof is a `Join` with this server's id, or a record about this server with another address and a higher
-    incarnation than its own. An earlier run at another address cannot have made such a record, because each run begins
+    The proof is a `Join` with this server's id, or a state about this server with another address and a higher
+    incarnation than its own. An earlier run at another address cannot have made such a state, because each run begins
     above all incarnations of earlier runs. If the proof is outdated, or comes from a directory that was put back from a
     backup, then either nobody answers at that address or the server there is younger, so this server continues.
     """

@@ -9,7 +9,7 @@ Known are literal characters, `.`, classes such as `[a-z_]`, `[^0-9]`, `\\d`, `\
 
 `_Parser` reads a pattern by recursive descent, and returns a `_Piece` for each part of it. The pieces then build a
 nondeterministic automaton (NFA) from back to front, because each state needs the state that follows it. `matches` keeps
-the set of all states that the text so far can lead to.
+the set of all member states that the text so far can lead to.
 """
 
 from collections.abc import Callable, Iterable
@@ -33,7 +33,7 @@ class _NfaState:
     """A state of the NFA.
 
     With a `test`, it reads one character that passes the test, and goes on to `after[0]`. Without a test, it leads to
-    all states in `after` without reading a character.
+    all member states in `after` without reading a character.
     """
 
     def __init__(self, test: _Test | None, *after: _NfaState) -> None:
@@ -62,7 +62,7 @@ class Pattern:
 
 
 def _epsilon_closure(states: Iterable[_NfaState]) -> set[_NfaState]:
-    """These states, and all states that they lead to without reading a character."""
+    """These states, and all member states that they lead to without reading a character."""
     reached: set[_NfaState] = set()
     todo = list(states)
     while todo:

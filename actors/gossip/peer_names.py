@@ -1,9 +1,8 @@
 """Remembers the last DNS answer for each peer's name, and decides when to look the name up again.
 
-A *peer* is a value of `--peer`, which is an address or a DNS name. All addresses of a name are kept. Servers that are
-founding a cluster need an answer from each address (bootstrap.py), and members of an existing cluster invite each
-address (second_cluster.py). Both call `refresh` again and again, and only that starts a lookup. So a name that nobody
-needs is not looked up.
+All addresses of a peer's name are kept. Servers that are founding a cluster need an answer from each address
+(bootstrap.py), and members of an existing cluster invite each address (second_cluster.py). Both call `refresh` again
+and again, and only that starts a lookup. So a name that nobody needs is not looked up.
 """
 
 from math import inf

@@ -1,8 +1,8 @@
 """Gossip's reports about the members, the reasons for a member's status, and its own health.
 
 The gossip actor answers `members`, `rtt` and `status` from these. `now` is the actor's time, which `GossipState.time`
-converts to the core's clock by leaving out pauses of this process. A member's *place* is its network coordinate, and
-the distance between two places estimates their round-trip time, or RTT (coordinates.py).
+converts to the core's clock by leaving out pauses of this process. Round-trip times, or RTTs, are estimated from the
+members' coordinates (coordinates.py).
 """
 
 from typing import TYPE_CHECKING, Any

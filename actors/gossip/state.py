@@ -1,16 +1,12 @@
-"""Decides what this server believes about each member: it merges records, times suspicions and declares members dead.
+"""Decides what this server believes about each member: it merges states, times suspicions and declares members dead.
 
-A member's *record* (member.py) says whether it is alive, suspect or dead, and has an *incarnation*, a number that only
-the member itself raises. A record with a higher incarnation replaces one with a lower. For example, if B misses A's
-probe, A spreads "B is suspect at incarnation 4". If B is alive, it hears that and *refutes* it with "B is alive at
-incarnation 5". Otherwise the suspicion runs out, and B is declared dead (SWIM, section 4.2).
+Member states are merged by the rules in member.py. For example, if B misses A's probe, A spreads "B is suspect at
+incarnation 4". If B is alive, it hears that and refutes it with "B is alive at incarnation 5". Otherwise the suspicion
+runs out, and B is declared dead (SWIM, section 4.2).
 
-The gossip core (core.py) passes every record that it hears to `MemberStates`, which handles those about other members.
-`LocalMember` handles those about this server. The *teller* of a record is the member from which it came.
+The gossip core (core.py) passes every state that it hears to `MemberStates`, which handles those about other members.
+`LocalMember` handles those about this server.
 
-A record also has an *intent*, which says whether the member has joined, is leaving, has left or was *pruned* (removed
-by `force-leave --prune`). Intents are ordered by their *Lamport time*, a counter that each server keeps above all times
-that it has heard. A *state exchange* is two members sending each other all their records (dissemination.py).
 `MemberStates` also forgets members that have been gone for long, and keeps the timelines for `members --why`.
 """
 
@@ -76,10 +72,10 @@ class MemberStates:
         self._address_changes = AddressChanges(shared)
         self._reap_at = inf
 
-    # --- records ---
+    # --- states ----
 
     def learn(self, now: float, state: MemberState, teller: str, *, tell: bool = True) -> None:
-        """Merge a record from the member `teller`.  tell: whether to rebroadcast it if it is new."""
+        """Merge a state from the member `teller`.  tell: whether to rebroadcast it if it is new."""
         known = self._members.get(state.id)
         if state == known:
             # Most of what a state exchange brings.
@@ -99,13 +95,13 @@ class MemberStates:
             self._take(now, known, state, teller, tell=tell)
 
     def _take(self, now: float, known: MemberState, state: MemberState, teller: str, *, tell: bool = True) -> None:
-        """Merge a record about a known member, and act on the result if anything has changed."""
+        """Merge a state about a known member, and act on the result if anything has changed."""
         merged = merge(known, self._weigh(known, state))
         if merged != known:
             self._settle(now, known, merged, teller, tell=tell)
 
     def learn_from_exchange(self, now: float, state: MemberState, teller: str, *, tell: bool = True) -> None:
-        """Merge a record from a state exchange. A report that a live member is dead only makes that member suspect.
+        """Merge a state from a state exchange. A report that a live member is dead only makes that member suspect.
 
         The teller may have been on the other side of a partition, from where all members of this side seemed dead.
         """
@@ -136,7 +132,7 @@ class MemberStates:
         sound = [state for state in states if not state_error(state) and state.id != self._members.own_id]
         for state in sound:
             liveness = max(state.liveness, Liveness.SUSPECT)
-            # The incarnation is lowered by one, so that the member's unchanged record replaces this suspicion.
+            # The incarnation is lowered by one, so that the member's unchanged state replaces this suspicion.
             known = replace(state, incarnation=max(0, state.incarnation - 1), liveness=liveness, accusers=(me,))
             self._members.put(known, now)
             self._shared.add_step(now, state.id, known.status.value, REMEMBERED)
@@ -170,7 +166,7 @@ class MemberStates:
         if now >= self._reap_at:
             self._reap(now)
 
-    # --- what follows from a record ---
+    # --- what follows from a state ----
 
     def _weigh(self, known: MemberState, state: MemberState) -> MemberState:
         """Downgrade a report of death to a suspicion if it has too few accusers."""
@@ -193,14 +189,14 @@ class MemberStates:
         self._put(now, None, replace(state, age_s=0), since=now - state.age_s, tell=tell)
 
     def _settle(self, now: float, known: MemberState, merged: MemberState, teller: str, *, tell: bool = True) -> None:
-        """Replace a record by a newer one, with all that follows."""
+        """Replace a state by a newer one, with all that follows."""
         self._note_why(now, known, merged, teller)
         if merged.incarnation > known.incarnation:
             self._end_suspicion(merged.id)
         self._put(now, known, merged, since=now, tell=tell)
 
     def _put(self, now: float, known: MemberState | None, state: MemberState, *, since: float, tell: bool) -> None:
-        """Store a record, time its suspicion, spread it and report it. `since` is when its status began."""
+        """Store a state, time its suspicion, spread it and report it. `since` is when its status began."""
         previous = self._members.holder_of_address(state.address)
         self._members.put(state, since)
         self._watch_suspicion(now, state)
@@ -213,7 +209,7 @@ class MemberStates:
             self._displace(now, previous, state)
 
     def _watch_suspicion(self, now: float, state: MemberState) -> None:
-        """Start, update or end the timer of a member's suspicion, so that it fits the member's record."""
+        """Start, update or end the timer of a member's suspicion, so that it fits the member's state."""
         if state.liveness is not Liveness.SUSPECT or state.intent >= Intent.LEFT:
             self._end_suspicion(state.id)
             return
@@ -330,7 +326,7 @@ class MemberStates:
 
 
 def _shown(state: MemberState) -> tuple[object, ...]:
-    """The parts of a record whose changes the other actors are told of."""
+    """The parts of a state whose changes the other actors are told of."""
     return state.status, state.name, state.address, state.tags
 
 
@@ -373,8 +369,8 @@ class AddressChanges:
 
     Usually the member has moved, and nobody objects. But if its data directory was copied, the original is still
     running and the copy is the mistake (name_conflicts.py). If the copy were believed at once, the leader would send it
-    the log, and count its acknowledgements as the original's. So the record is first sent to the old address. A server
-    that is still there refutes it with a higher incarnation, and the held record then has no effect. A member that is
+    the log, and count its acknowledgements as the original's. So the state is first sent to the old address. A server
+    that is still there refutes it with a higher incarnation, and the held state then has no effect. A member that is
     already suspect or failed may move at once.
     """
 
@@ -384,7 +380,7 @@ class AddressChanges:
         self._deadlines = Deadlines()
 
     def hold_back(self, now: float, known: MemberState, state: MemberState) -> bool:
-        """Let a record wait if it is such a change, and ask the old address. False for any other record."""
+        """Let a state wait if it is such a change, and ask the old address. False for any other state."""
         is_move = state.address != known.address and state.incarnation > known.incarnation
         if not is_move or known.status is not MemberStatus.ALIVE:
             return False
@@ -409,13 +405,13 @@ class AddressChanges:
 
 
 class LocalMember:
-    """This server's own record, and its refutations of other records about it.
+    """This server's own state, and its refutations of other states about it.
 
     An incarnation is never used before it is on disk, but a refutation must not wait for the disk. So incarnations are
-    reserved in blocks: the disk has the end of the block, and a restart begins above it.
+    reserved in ranges: the disk has the end of the range, and a restart begins above it.
 
-    Lamport times are reserved in blocks too, but they are used without waiting for the disk. So a clock that jumps by
-    more than half a block, as when a server joins an old cluster, falls back if the process is killed at that moment.
+    Lamport times are reserved in ranges too, but they are used without waiting for the disk. So a clock that jumps by
+    more than half a range, as when a server joins an old cluster, falls back if the process is killed at that moment.
     `answer` repairs that as soon as another member repeats what this server said before.
     """
 
@@ -432,7 +428,7 @@ class LocalMember:
         self._wanted = 0
         """The incarnation that this server takes as soon as it is reserved."""
         self.tags = shared.members.own.tags
-        """The latest tags. They enter the record with a new incarnation, which may have to wait for the disk."""
+        """The latest tags. They enter the state with a new incarnation, which may have to wait for the disk."""
         self._clock_reserved = clock + CLOCK_RESERVE
 
     @property
@@ -444,7 +440,7 @@ class LocalMember:
         return self.state.intent is not Intent.JOIN
 
     def advance_clock(self, lamport: int) -> None:
-        """Raise the Lamport clock to this time, and reserve more times when less than half a block is left."""
+        """Raise the Lamport clock to this time, and reserve more times when less than half a range is left."""
         if lamport > self.clock:
             self.clock = lamport
         if self.clock + CLOCK_RESERVE // 2 > self._clock_reserved:
@@ -464,18 +460,18 @@ class LocalMember:
         self._raise(now, self.state.incarnation + 1)
 
     def answer(self, now: float, state: MemberState, teller: str) -> None:
-        """Refute a record about this server that contradicts its own."""
+        """Refute a state about this server that contradicts its own."""
         if state.incarnation >= self.state.incarnation:
             self._object(now, state, teller)
         mine = self.state
-        # There is nothing to correct if the record's intent is older, or if this server is leaving and the record only
+        # There is nothing to correct if the state's intent is older, or if this server is leaving and the state only
         # says that it has gone further.
         if (state.lamport, state.intent) <= (mine.lamport, mine.intent) or state.intent > mine.intent > Intent.JOIN:
             return
         if state.intent is not Intent.JOIN and mine.intent is Intent.JOIN:
             self._note_refutation(now, teller, f"{state.intent.name.lower()}, while it stays")
-        # Announcing the present intent again gives it a later time than the record's. That is needed even if the two
-        # intents agree, because the record may be from an earlier run of this server whose clock was further on.
+        # Announcing the present intent again gives it a later time than the state's. That is needed even if the two
+        # intents agree, because the state may be from an earlier run of this server whose clock was further on.
         self.announce(now, mine.intent)
 
     def reserved(self, now: float, upto: int) -> None:
@@ -485,7 +481,7 @@ class LocalMember:
             self._become(now, self._wanted)
 
     def _object(self, now: float, state: MemberState, teller: str) -> None:
-        """Take a higher incarnation, unless the record agrees with this server's own."""
+        """Take a higher incarnation, unless the state agrees with this server's own."""
         mine = self.state
         if state.address != mine.address and state.incarnation > mine.incarnation:
             # Another process has used this server's id since this run began, so one of the two has to stop.
@@ -508,7 +504,7 @@ class LocalMember:
         self._shared.add_step(now, self.state.id, "refuted", f"was said to be {what}", by=teller)
 
     def _raise(self, now: float, incarnation: int) -> None:
-        """Take at least this incarnation, now or once it is reserved. Reserve more when half a block is left."""
+        """Take at least this incarnation, now or once it is reserved. Reserve more when half a range is left."""
         self._wanted = max(self._wanted, incarnation)
         if self._wanted <= self._reserved:
             self._become(now, self._wanted)

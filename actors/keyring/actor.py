@@ -1,8 +1,7 @@
 """The keys actor: it takes this server through rotations of the cluster key, and helps members that missed a stage.
 
-A *ring* (transport/keys.py) is the keys that a server holds, with the *stage* of their rotation.  The stage is
-"installed" while the server also accepts the new key, "using" once it dials with the new key, and "settled" when it has
-only one key.  A ring also remembers the fingerprints of the `retired` keys, which earlier rotations have replaced.
+The keys are in a ring (transport/keys.py), which goes through the stages of rotation.py. A ring also remembers the
+fingerprints of the `retired` keys, which earlier rotations have replaced.
 
 `keys rotate` drives a rotation member by member (rotation.py).  It sends each `KeysStep` to any server, which makes the
 ring of that stage, and offers it to the member over the encrypted links.  The member keeps whichever ring is further

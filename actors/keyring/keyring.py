@@ -1,9 +1,8 @@
 """The keys of this server, in one object that its actors share, and proofs that a request comes from a key's holder.
 
-A *cluster key* has one key pair for clients and one for servers. A client's key file lacks the servers' secret. A
-*ring* is the cluster keys that a server holds: usually one, but an old and a new one while they are being rotated.
+A cluster key has one key pair for clients and one for servers. A client's key file lacks the servers' secret.
 
-An operator's command rotates the key in *steps*. Each step tells one `member`, by its id, to go to a `stage` of the
+An operator's command rotates the key in steps. Each step tells one `member`, by its id, to go to a `stage` of the
 rotation to the key whose text is `new`. The command signs a step with `proof_of`, and the server checks `is_proven`.
 """
 

@@ -1,8 +1,7 @@
 """The messages about keys, between servers and from the gateway.
 
-A *ring* is the keys that a server holds, with the stage of their rotation (actor.py).  A *fingerprint* is a short hash
-that names a key, and is safe to show.  The messages that hold a secret are attrs classes, which can leave a field out
-of `repr`, because a Struct would print it.
+The messages that hold a secret are attrs classes, which can leave a field out of `repr`, because a Struct would print
+it.
 
 An `urgent` message does not wait behind others.  With `retry=False`, a message whose handler has crashed is not handed
 to the restarted actor.  An `owed` message gets into a full mailbox too.

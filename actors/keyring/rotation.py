@@ -1,8 +1,8 @@
 """The order of a rotation of the cluster key: which member takes which step next.
 
-1. A member takes three steps, and each leads to a *stage*.  First it accepts the new key too ("installed"), then it
-   dials with the new key ("using"), and finally it forgets the old key ("settled").  `keys rotate` takes the first two
-   steps, and `keys rotate --finish` the last.
+1. A member takes three steps, and each leads to a stage. First it accepts the new key too ("installed"), then it dials
+   with the new key ("using"), and finally it forgets the old key ("settled"). `keys rotate` takes the first two steps,
+   and `keys rotate --finish` the last.
 2. No member takes a step before all live members have taken the previous one.  So nobody dials with a key that
    another live member refuses.
 3. Only one member takes a step at a time, because a step cuts its connections.

@@ -12,8 +12,8 @@ server measures how long it takes to apply the entries, whatever they do. Rules:
 4. A snapshot does not hold an unfinished index, and a start builds that index again. So no snapshot is due during a
    build, and a snapshot that was made during a build is replaced afterwards.
 5. Traffic that comes in bursts looks like one bulk operation after another, and each snapshot writes the whole store.
-   So each of these snapshots uses up one unit of a token bucket, which refills slowly. The snapshot after an index
-   build never waits for that allowance.
+   So each of these snapshots uses up one unit of an *allowance*, which refills slowly, as a token bucket does. The
+   snapshot after an index build never waits for that allowance.
 
 Only this server's snapshots depend on the measurements. In a simulation, applying takes no time.
 

@@ -51,7 +51,7 @@ _log = logger("quorate.reconciler")
 
 
 class Reconciler(Actor):
-    """Makes one change at a time, and knows the reason for each server's place."""
+    """Makes one change at a time, and knows the reason for each server's role."""
 
     def __init__(self, context: Context, *, server_id: str, policy: MembershipPolicy) -> None:
         super().__init__(context)
@@ -62,7 +62,7 @@ class Reconciler(Actor):
         self._woken = asyncio.Event()
         """Something has happened that the next pass has to see."""
         self._reasons: dict[str, str] = {}
-        """Why each server has its place in the configuration, by id, as `raft peers` shows it. Only the leader has
+        """Why each server has its role in the configuration, by id, as `raft peers` shows it. Only the leader has
         any."""
         self._notices = StopNotices()
         self._readiness = Readiness(server_id, policy)

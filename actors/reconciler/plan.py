@@ -1,4 +1,4 @@
-"""Chooses the next change of the Raft configuration, and gives a reason for the place of every server.
+"""Chooses the next change of the Raft configuration, and gives a reason for the role of every server.
 
 This is a pure core. On the leader, the reconciler (actor.py) calls `Planner.plan` with gossip's members and Raft's view
 of the configuration, and asks Raft for the change in the resulting `Decision`. Each rule below is a generator of
@@ -29,21 +29,18 @@ If Raft refuses a change, such as adding a 65th server, that change is tried aga
 
 The rules use these words for a server, most of which are methods of `ClusterView`:
 
-- It has *failed* if gossip says so. It is *failing* if it is *silent*, which means that the leader does not hear it, or
-  if it is *stalled*, which means that it stores no entries. It is *working* if it is not failing.
-- A failing server is *lost* once it has been failing or failed for `lost_s`, or has become stale.
+- It is *failing* if the leader does not hear it, or if it stores no entries. Otherwise it is working. Only gossip says
+  that it has failed.
+- A *lost server* is a failing one that has been failing or failed for `lost_s`, or has become stale.
 - It is *up* if it is working, and gossip does not even suspect it. Majorities are counted among the voters that are up.
 - It is *healthy* if it is working, has caught up with the log, and gossip at worst suspects it. A standby is *fit* to
   vote once it has been healthy for long enough, and is neither suspected nor stopping.
-- It is *stale* if neither gossip nor the leader has heard of it for a long time. It is *dead* if it is stale, or has
-  been failed for `dead_s`.
-- It is *stopping* if it has announced its stop (stop_plan.py). It may come back, unlike a server that is *leaving*.
+- It is *dead* if it has been failed for `dead_s`, or is stale because neither gossip nor the leader has heard of it for
+  a long time.
+- A server that has announced its stop (stop_plan.py) may come back, unlike one that is leaving.
 
-A vote is *spare* if the cluster survives as many failures without it, like the fourth of four. A *move* takes a vote to
+A *spare vote* is one without which the cluster survives as many failures, like the fourth of four. A vote moves to
 another zone in two changes: a standby is promoted beyond the maximum, and then a voter is demoted.
-
-A *dispute* arises when the servers' stores differ and it is not clear which is right. Servers with equal stores form a
-*side*.
 """
 
 from collections import Counter
@@ -579,7 +576,7 @@ def _additions(cluster: ClusterView) -> Outcomes:
 
 
 def _addition(cluster: ClusterView, member: GossipMember) -> Outcomes:
-    """Add a member, or first remove a server that has its address, its name or the last free place."""
+    """Add a member, or first remove a server that has its address, its name or the last free slot."""
     addition = Configure("add_standby", cluster.view.configuration_index, member.id, member.name, member.address)
     # `holder` has the member's address, and `namesake` has its name. A server that came back with an empty data
     # directory has a new id, so its old self is usually both.

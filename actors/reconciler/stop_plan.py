@@ -1,7 +1,7 @@
 """Plans what a stopping server does with its leadership and its vote. actors/server/stopping.py takes the steps.
 
-The server first sends all members a *notice* that it is stopping, so that neither the current nor the next leader
-relies on it. A server that stops keeps its place in the cluster, whereas one that *leaves* is removed.
+The server first sends all members a notice that it is stopping, so that neither the current nor the next leader relies
+on it. A server that stops stays in the cluster, whereas one that leaves is removed.
 
 1. If all servers are stopping, the server changes nothing, so that the cluster can start again as it was.
 2. A leader transfers its leadership to a voter that stays. It waits a while for a voter that has loaded its store.
@@ -22,7 +22,7 @@ too.
 
 This is a pure core. `Handover` decides steps 1 to 5, and `FinalBackupPlan` decides steps 6 and 7. Both are asked again
 and again with fresh facts, until they say that the server may go on. A `RaftView` is the configuration as one server
-sees it, and its `local` is that server's id. The *seal* in it is "" while the cluster takes writes, "held" or "closed"
+sees it, and its `local` is that server's id. The `seal` in it is "" while the cluster takes writes, "held" or "closed"
 while the final backup is made, and "saved" afterwards.
 """
 
@@ -43,7 +43,7 @@ NOTICE_S = 10.0
 TOGETHER_S = 0.25
 """Servers that are told to stop within this time hear of each other before one of them leaves."""
 VOTE_WAIT_S = 4.0
-"""How long a stopping server is *patient*: it waits for a successor, or for the leader to change the votes."""
+"""How long a stopping server waits for a successor, or for the leader to change the votes."""
 NEWCOMERS_S = 0.5
 """The last servers wait so long for gossip to tell of a new one, which could take the cluster over.  A new
 server waits as long for the answer to its join."""
@@ -69,7 +69,7 @@ class StopNotices:
     def stopping(self, now: float, members: Iterable[GossipMember]) -> set[str]:
         """The ids of the members that are stopping.
 
-        A member's *incarnation* is a number in gossip that rises when it starts again, which ends its earlier notices.
+        A member's incarnation number rises when it starts again, which ends its earlier notices.
         """
         running = {member.id: member.incarnation for member in members if member.status in _RUNNING}
         return {

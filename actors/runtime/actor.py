@@ -10,7 +10,7 @@
 
 `Ref.tell` sends a message and does not wait, whereas `Ref.ask` waits for the answer. A message that cannot be delivered
 becomes a *dead letter*, which is counted and logged. A *turn* is one stretch in which an actor handles its waiting
-messages, and the *links* are the connections to other servers and to clients.
+messages.
 
 Besides `Actor` and `Context`, this file has what they hand out: refs, timers, the `Sender` of a message, and the errors
 of an ask. `Asks` matches answers to the asks that wait for them. `life` is always an `Incarnation` (system.py), which

@@ -1,12 +1,12 @@
-"""Defines the *frame*, which is the bytes of one message in a mailbox.
+"""Defines the format of a frame in a mailbox.
 
 A frame has three parts: a prefix with the number of the ask and the size of the head, the head, and the message's body.
 
 The head names the message's kind and its sender. Many messages between two actors have the same head, so it is encoded
 and decoded only once. Frames between servers have a different head (transport/wire.py).
 
-A *tell* is a message that expects no answer, and has the number 0. An *ask* is numbered so that its answer can find it.
-That number differs for each ask, which is why it is not part of the head.
+A tell has the number 0, whereas an ask is numbered so that its answer can find it. That number differs for each ask,
+which is why it is not part of the head.
 """
 
 import struct
@@ -56,7 +56,7 @@ class MessageRoute(Struct, frozen=True, gc=False):
     owed: bool
     """Whether the receiver waits for the messages, so that even a full mailbox must accept them."""
     wakes: bool
-    """Whether a message gives its receiver a turn. A *lazy* one does not, and waits until another message does."""
+    """Whether a message gives its receiver a turn. A `lazy` one does not, and waits until another message does."""
 
     def asked(self, ask: int) -> bytes:
         """All that comes before the body in the frame of this ask."""

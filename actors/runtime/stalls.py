@@ -1,6 +1,6 @@
 """Finds code that blocks the event loop, and measures how late the loop is.
 
-`HandlerWatch` has a thread that wakes up regularly for a *look*. It logs the stack of an actor's handler that runs for
+`HandlerWatch` has a thread that wakes up regularly for a look. It logs the stack of an actor's handler that runs for
 too long (`look`), and that of any other code which blocks the loop, such as the program's own (`look_at_loop`). A slow
 handler that ends between two looks is logged without a stack (`finished`). `LoopLag` measures by how much timers are
 late, which gossip needs in order not to blame other servers for this server's delays.

@@ -19,8 +19,8 @@ actors of a supervisor are called its children.
 
 `RestartPolicy` makes these decisions, and `Supervisor` carries them out in a single task. That task first deals with
 every crash by stopping the affected children, then waits for the delay, and then starts the stopped children in order.
-A child's `ActorCell` (system.py) holds its state and its mailbox across restarts. Each run of a child is an
-*incarnation*, and they are numbered from 1. To *escalate* is to give up, and to tell the supervisor's owner so.
+A child's `ActorCell` (system.py) holds its state and its mailbox across restarts. A child's incarnations are numbered
+from 1. To *escalate* is to give up, and to tell the supervisor's owner so.
 """
 
 import asyncio

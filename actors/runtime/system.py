@@ -1,19 +1,17 @@
 """The actor system keeps track of one server's actors, delivers their messages and gives them their turns.
 
-`System` delivers a message to a local mailbox, or passes it to the *links*, which are the connections to other servers
-and to clients. Each actor has an `ActorCell`, which survives restarts. Each run of the actor is an `Incarnation`, whose
-resources are released when it ends. The `TurnScheduler` runs the actors that have messages. Everything runs on one
-event loop, which must be running when you create the system.
+`System` delivers a message to a local mailbox, or passes it to the links. Each actor has an `ActorCell`, which survives
+restarts. Each run of the actor is an `Incarnation`, whose resources are released when it ends. The `TurnScheduler` runs
+the actors that have messages. Everything runs on one event loop, which must be running when you create the system.
 
-For example, gossip tells Raft something. `System.post` puts the encoded message into Raft's mailbox as a *frame*
-(frames.py), and queues Raft's cell in the scheduler. In its *turn*, the cell decodes each waiting frame, calls the
-handler, and finally calls `on_turn_end`. An *ask* is a message with a number, whose sender waits for the answer. Over
-the links, the answer carries that number negated. A frame's *head* names the message's kind and its sender, and a
-*route* is a head that is already encoded. A sender with a `routing_id` is a client, one with an `address` is an actor
-of another server, and one with neither is part of this server.
+For example, gossip tells Raft something. `System.post` puts the encoded message into Raft's mailbox as a frame
+(frames.py), and queues Raft's cell in the scheduler. In its turn, the cell decodes each waiting frame, calls the
+handler, and finally calls `on_turn_end`. Over the links, the answer to an ask carries the ask's number negated. A
+`route` is a frame's head that is already encoded. A sender with a `routing_id` is a client, one with an `address` is an
+actor of another server, and one with neither is part of this server.
 
-A message that cannot be delivered or handled is *buried*, which means that it is counted as a *dead letter* and logged.
-The system also kills actors for operators, tells watchers of an actor's death, and supplies the console's views.
+A message that cannot be delivered or handled is buried as a dead letter. The system also kills actors for operators,
+tells watchers of an actor's death, and supplies the console's views.
 """
 
 import asyncio
@@ -341,7 +339,7 @@ class _Delivery(NamedTuple):
 
 
 class ActorCell:
-    """The place of one actor in the system: its state, its mail, and its present incarnation.
+    """What the system keeps of one actor: its state, its mail, and its present incarnation.
 
     A message whose handler crashed goes to the next incarnation, before all others; after a second crash it is poison
     and dead-lettered.  An ask is not retried, since its sender learns of the crash and decides, and neither is a

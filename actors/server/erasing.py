@@ -4,9 +4,9 @@ The orderly stop has found out where that copy is, and says so with a `Replaceme
 
 - There is no `Replacement`, so the cluster may still need this server's data, and the data stays.
 - The server has left a cluster that goes on. The other servers have the data, so it is erased at once.
-- The cluster has ended with a final backup at its *target*, the folder or bucket of --backup-to. That backup may be
-  just an upload of the last changes, which proves nothing about the older files that a restore needs too. So the server
-  first tries the restore that its next start would need, and erases its data only if that works.
+- The cluster has ended with a final backup at its target. That backup may be just an upload of the last changes, which
+  proves nothing about the older files that a restore needs too. So the server first tries the restore that its next
+  start would need, and erases its data only if that works.
 """
 
 import asyncio

@@ -1,7 +1,7 @@
 """What a server tells systemd, as sd_notify(3) describes it: that it is ready, alive, reloading or stopping.
 
 Each message is a datagram to the socket that systemd names in NOTIFY_SOCKET. Without that variable, nothing is sent. A
-server is *ready* once all its health checks have passed. It stays ready for systemd, so later failures of those checks
+server is ready once all its health checks have passed. It stays ready for systemd, so later failures of those checks
 only change the line in `systemctl status`.
 """
 

@@ -95,7 +95,7 @@ def _name_of(machine: Callable[[], StateMachine]) -> str:
 
 
 def _in_one_line(error: BaseException) -> str:
-    """An error in one line, with the place where it was raised, or where the syntax is wrong."""
+    """An error in one line, which says where it was raised, or where the syntax is wrong."""
     if isinstance(error, SyntaxError):
         return f"{type(error).__name__}: {escaped(error.msg)} ({error.filename}, line {error.lineno})"
     at = extract_tb(error.__traceback__)[-1]

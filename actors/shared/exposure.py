@@ -4,9 +4,9 @@ A key (transport/keys.py) protects the server's port, which takes every command.
 (actors/edge/gateway/admission/tokens.py) or client certificates protect HTTP and etcd's API, which read and write.
 Where nothing asks for a credential, only the server's own user and root get in (transport/system/owners.py).
 
-A server is *closed* if HTTP answers only the *probes*, which are a platform's health checks, to callers without a
-credential. --closed asks for that. It is also the default of a server that has a key but neither tokens nor a client
-CA, unless --no-closed or --insecure-http opens HTTP. --secure demands a key and tokens even on loopback.
+On a *closed server*, HTTP answers only a platform's health probes to callers without a credential. --closed asks for
+that. It is also the default of a server that has a key but neither tokens nor a client CA, unless --no-closed or
+--insecure-http opens HTTP. --secure demands a key and tokens even on loopback.
 """
 
 import stat

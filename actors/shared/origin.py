@@ -1,7 +1,7 @@
 """What a cluster's id and term tell of its recoveries.
 
 `recover` gives the surviving servers a new cluster id, which keeps the second half of the old id. It also raises the
-term to the next multiple of `TERMS` or beyond. So clusters with the same second half have one *origin*, and `term //
+term to the next multiple of `TERMS` or beyond. So clusters with the same second half have one origin, and `term //
 TERMS` counts a cluster's recoveries.
 
 Gossip needs this, and so do clients that look up which cluster owns a backup target. They should not have to load Raft,

@@ -1,8 +1,8 @@
 """How far a long wait has come and how long it will still take, for the log, `status`, `health` and the status page.
 
-An actor gives its `ProgressTracker` a `WorkDone` about once a second.  If 400 of 1,000 units are done, and the last 100
-took five seconds, the tracker shows "40% done, about 30 s left".  To *show* a `Progress` is to put it into `shown`,
-from where the reports take it, and to log it now and then.
+An actor gives its `ProgressTracker` a `WorkDone` about once a second. If 400 of 1,000 units are done, and the last 100
+took five seconds, the tracker shows "40% done, about 30 s left". It puts that `Progress` into `shown`, from where the
+reports take it, and logs it now and then.
 """
 
 from collections import deque

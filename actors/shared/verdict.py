@@ -3,9 +3,6 @@
 With --backup-to, a cluster must not serve beside a successor that was restored from its backups. `mark` checks the
 ownership lease for that, and its *verdict* says until when this server may serve. A verdict has to be renewed, so the
 server stops serving if `mark` hangs.
-
-The *ownership lease* is a record in the backup target that says which cluster may use the target. A *deployment* is the
-servers that an operator means to be one cluster. A *recovery* makes a new cluster of the survivors of a lost majority.
 """
 
 from math import inf

@@ -57,7 +57,7 @@ class Bucket:
         last_base = {cluster: int(number) for _, number, _, cluster, *_ in sorted(bases)}
         segments = (one for name, data in self._files("/log", "", True) for one in segments_in(name, data))
         usable = (one for one in segments if one.awaits_base <= last_base.get(one.cluster_id[:8], 0))
-        changes = (frame.changes for one in usable for frame in one.frames)
+        changes = (change_set.changes for one in usable for change_set in one.change_sets)
         rows = (row for one in changes for key, row in one.items() if key.startswith(SEATS.encode()))
         return {_ID.search(row)[0].decode() for row in rows}
 

@@ -1,15 +1,11 @@
 """The backups that a cluster makes by itself, with --backup-to.
 
-The *target* is the folder or bucket that this option names. It holds three kinds of files:
+The target holds bases, a log of the changes in between (storage/backup/), and the ownership lease, which the actor
+`mark` looks after. A program's own state machine has bases, but no log.
 
-- *Bases* are whole backups. Each has a number, and names as `log_from` the segment with which the log goes on after it.
-- The *log* has the changes in between, in numbered *segments*. A *part* is a file with one segment, or with several
-  that were merged. A *gap* in the log stands for changes that are missing, and only a new base repairs it.
-- The *ownership lease* says which cluster may use the target. The actor `mark` looks after it.
-
-*Founders* are empty servers that take the lease and restore the data, which makes their cluster the *successor* of the
-old one. A *survivor* is a server that has data but has lost its quorum. A server's copy of the store is *in doubt* if
-it may be wrong, for example because it differs from other copies. A program's own state machine has bases, but no log.
+A *survivor* is a server that has data but has lost its quorum. A *newcomer* has a log, but no majority is known to have
+added it to the cluster. A server's copy of the store is *in doubt* if it may be wrong, for example because it differs
+from other copies. An ownership lease is called stale once it has expired.
 
 Many functions return a reason (`why`, `why_not`), which is a line for people, or "" if nothing stands in the way. In
 Raft's status, `established` means that this server leads and has committed an entry of its term. `restoring` means that

@@ -1,21 +1,16 @@
 """On the leader, this actor makes scheduled backups if the store has changed, and prunes old backups.
 
-A whole backup at the target is a *base*. Between bases, the actor `shipper` uploads the changes to the target's *log*,
-in numbered segments. A base's `log_from` is the segment with which the log goes on after it. If the log has a *gap*,
-later changes can be restored only from a new base. The *ownership lease* says which cluster may write to the target,
-and the actor `mark` holds it. A *sealed* cluster accepts no more writes.
-
 A new leader learns everything that it needs from the file names at the target (storage/backup/catalog.py). The other
 servers only ask the leader for its status, so that `health` gives the same answer everywhere. Clients' writes never
 wait for this actor.
 
 One backup (`_store`) takes these steps. The actor asks the shipper where the target's log ends, gets a number for the
 base from the ownership lease, and waits until its copy of the store is up to date. It then writes the store into a
-temporary file, the *spool*, and uploads that file unless the latest base has the same content. Finally it records the
+temporary file (spool.py), and uploads that file unless the latest base has the same content. Finally it records the
 base in the lease.
 
 A backup is also made ahead of the schedule if the log has a gap, if the backup key has changed, or if the target cannot
-be restored. And final.py asks for the *final* backup of a cluster that stops. Pruning is the work of a `Compaction`
+be restored. And final.py asks for the final backup of a cluster that stops. Pruning is the work of a `Compaction`
 (compaction.py), for which this actor is the `CompactionHost`.
 """
 
@@ -346,15 +341,15 @@ class BackupsActor(Actor):
         A final backup cancels a scheduled one, is written even if nothing has changed, and starts no pruning. This
         method has no time limit of its own.
 
-        A copy of the store is *in doubt* if it may be wrong, for example because it differs from other servers' copies.
-        Such a copy is uploaded too, with a flag. But founders will not restore it, so a final backup then raises.
+        A copy of the store that is in doubt is uploaded too, with a flag. But founders will not restore it, so a final
+        backup then raises.
         """
         if final:
             self._end_schedule()
         try:
             async with self._one_at_a_time:
                 latest = await self._store(final=final)
-                # If the lease's file is deleted, its record of the latest base goes with it. A cluster that ships then
+                # If the lease's file is deleted, the name of the latest base goes with it. A cluster that ships then
                 # makes a new base anyway, so it records each base only once. Other clusters record it after every
                 # backup.
                 if latest.name != self._recorded or not self._ships:

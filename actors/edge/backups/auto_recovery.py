@@ -1,9 +1,8 @@
-"""When --auto-recover lets a server without a quorum *step aside*. This is a pure core.
+"""When --auto-recover lets a survivor *step aside*. This is a pure core.
 
-A *survivor* is a server that has data but no quorum. It steps aside by keeping a copy of its files and starting again
-as an empty server. Empty servers then act as *founders*, as they do after the loss of all servers. They take the backup
-target's *ownership lease* once it is released or has expired, and restore the data into a new cluster, the *successor*.
-The survivor gives up its vote for good, so all of these must hold:
+A survivor steps aside by keeping a copy of its files and starting again as an empty server. Empty servers then act as
+founders, as they do after the loss of all servers. They take the backup target's ownership lease once it is released or
+has expired, and restore the data into a successor. The survivor gives up its vote for good, so all of these must hold:
 
 1. Its settings and its target allow an unattended restore (`why_never`, unshipped.py).
 2. The target has everything that it has applied (unshipped.py).
@@ -30,7 +29,7 @@ unchanged. The `Evidence` says what the servers and DNS have answered:
 
 - `own` is this server's status, `peers` is its Raft configuration, and `answers` has the other servers' statuses by
   address. In a status, `peer_options` are the server's --peer options, and `auto_recover_fault` says why it could not
-  be a founder, or is None without --auto-recover. A *newcomer* has a log, but no majority is known to have added it.
+  be a founder, or is None without --auto-recover.
 - `given` has the addresses to which each --peer leads, and `unresolved` has the peers whose lookup has failed.
   `own_addresses` are further addresses at which this server has reached itself.
 - `listed_s_ago` is how long ago a majority of the voters last answered or was listed in DNS.
@@ -253,9 +252,8 @@ def _why_not_next(evidence: Evidence) -> str:
 def _why_no_founders(evidence: Evidence) -> str:
     """Predict what actors/gossip/bootstrap.py will do once the survivors are empty.
 
-    It is not enough that the servers answer. Each founder has a *set*, which is itself and the servers to which its
-    --peer options lead. A cluster forms only if all members of a set have that very set, and the same
-    --bootstrap-expect.
+    It is not enough that the servers answer. A cluster forms only if all members of a founder's set
+    (actors/gossip/bootstrap.py) have that very set, and the same --bootstrap-expect.
     """
     own, others = evidence.own, _others(evidence)
     expect, found = own.bootstrap_expect, 1 + len(others)

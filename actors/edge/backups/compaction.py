@@ -1,26 +1,24 @@
 """Merges and prunes the target's files on the leader, by the rules in storage/backup/retention.py.
 
-The target holds *bases*, which are whole backups, and a *log* of changes in numbered segments. A *part* is a file of
-the log with one segment, or with several that were merged. Merging only adds the larger part, the *holder*. The parts
-within it are deleted later, once the holder has been read back.
+Merging parts only adds a larger one, their `holder`. The parts within it are deleted later, once the holder has been
+read back.
 
 Each round begins by listing the files, so a new leader can take over at any step. A failure here only causes a warning,
 and never fails a backup or delays shipping. Each round also tests whether the target can be restored (restorable.py).
 
-If a target refuses deletes, its *backlog* of old files keeps growing. A round then lists only the log since the latest
+If a target refuses deletes, its backlog of old files keeps growing. A round then lists only the log since the latest
 base, and tries a single delete. Once that delete works, the backlog is cleared piece by piece, and pruning resumes.
 
 A round (`_round`) takes these steps:
 
 - It lists the target, and stops unless the ownership lease is this cluster's.
 - It looks for a *flaw*, which is a reason why the latest state cannot be restored. The listings show missing files, and
-  a daily *rehearsal* of a restore shows damaged ones. A flaw makes the leader upload a new base, and nothing is deleted
+  a daily rehearsal of a restore shows damaged ones. A flaw makes the leader upload a new base, and nothing is deleted
   while it lasts.
 - It merges runs of small parts of the log into larger parts.
 - It deletes the bases and parts that no retained moment needs. A part first has to be needless for `GRACE_S`.
 
-A part is *plain* if it can be read, and has neither a gap nor a takeover by another cluster. Only plain parts are
-merged.
+A *plain part* can be read, and has neither a gap nor a takeover by another cluster. Only plain parts are merged.
 """
 
 import asyncio
@@ -188,7 +186,7 @@ class Compaction:
         return bool(self._needless_since or self._flaw or (self._backlog_from and not self._trial))
 
     def _warn(self, warning: str) -> None:
-        """Show a warning in `health`, or end it with "". A flaw is graver, so it is shown in the warning's place."""
+        """Show a warning in `health`, or end it with "". A flaw is graver, so it is shown instead."""
         if self._flaw:
             warning = f"{self._target} cannot be restored until a new backup is stored: {self._flaw}"
         self._leader.warn(warning, unrestorable=bool(self._flaw))
@@ -205,7 +203,7 @@ class Compaction:
         # Only bases up to the one that the lease has recorded may be pruned, or make older files needless.
         backups = [backup for backup in backups_in(entries) if 0 < backup.number <= lease.latest_number]
         if await self._leader.is_in_doubt():
-            # This leader's copy of the store may be wrong, and so may its bases, which are marked as *in doubt*. So it
+            # This leader's copy of the store may be wrong, and so may its bases, which are marked as in doubt. So it
             # keeps all good files, and deletes only the bases in doubt that exceed --backup-keep.
             beyond_count = surplus(backups, self._policy.keep, self._cluster_id)
             await self._target.delete(*(backup.name for backup in beyond_count if backup.is_in_doubt))
@@ -393,7 +391,7 @@ class Compaction:
             raise
 
     async def _clear_backlog(self, target_time: float) -> None:
-        """Delete the parts that also lie within a merged part, their *holder*, until the rest fits into one listing.
+        """Delete the parts that also lie within a holder, until the rest fits into one listing.
 
         A holder is read first, to be sure that it is sound, and must be `GRACE_S` old by the target's clock, which
         shows `target_time`. Raises TargetError if the target still refuses deletes.

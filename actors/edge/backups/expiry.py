@@ -1,8 +1,7 @@
 """Remembers what this server has seen of the ownership lease, even across restarts.
 
-The *ownership lease* is the file at the backup target that says which cluster owns it. Its owner keeps rewriting it,
-and each write gives the file a new *version*. The lease has expired once a server has watched one version for long
-enough.
+The owner keeps rewriting the ownership lease, and each write gives the file a new version. The lease has expired once a
+server has watched one version for long enough.
 
 An application may crash because its data is not restored yet, and so stop its server before the lease has expired. The
 server therefore adds up the times for which its successive processes have watched the same version of the lease. The
@@ -14,8 +13,8 @@ is so for an empty server, and ownership.py also sets it for a server without a 
 
 The same file, `watched` in the data directory, keeps four more facts that must outlast a restart:
 
-- A cluster of another *deployment* was seen alive at the target, as when staging is given production's target.
-- This cluster was replaced by a *successor*, which has restored its backups and served.
+- A cluster of another deployment was seen alive at the target, as when staging is given production's target.
+- This cluster was replaced by a successor that has served.
 - This cluster has replaced certain others.
 - Certain servers could found a successor, so the cluster pauses if it loses both them and the target (self_fencing.py).
 """
@@ -62,8 +61,7 @@ class ExpiryWatch(LeaseWatch):
     """A watch that goes on from what an earlier process has kept.  The actor saves `kept` when that changes.
 
     `LeaseWatch` counts `unchanged_s` from `_since`, the time at which it first saw the present `_version` of the lease.
-    This class carries time over by moving `_since` back. `stale_s` is the expiry by this server's own timing profile,
-    and a *stale* lease is one that has expired.
+    This class carries time over by moving `_since` back. `stale_s` is the expiry by this server's own timing profile.
     """
 
     def __init__(self, stale_s: float, kept: LeaseObservation) -> None:

@@ -1,13 +1,13 @@
 """On the leader, the actor `final` seals a stopping cluster for its final backup, and later lifts the seal.
 
 If a stopping voter finds that the quorum ends with it, the voter asks for the final backup
-(actors/reconciler/stop_plan.py), and stays until that backup is stored. The leader then *seals* the cluster. The seal
-is part of Raft's configuration, and after it no leader appends a command or confirms a read.
+(actors/reconciler/stop_plan.py), and stays until that backup is stored. The leader then seals the cluster. The seal is
+part of Raft's configuration, and after it no leader appends a command or confirms a read.
 
 The leader ships the remaining changes to the backup target's log. It also makes a whole backup if there is enough time,
-if shipping fails, or if it knows that the target cannot be restored. It then releases the *ownership lease*, so that
-new servers can restore at once, without waiting for the lease to expire. When no server asks for the final backup any
-more, and a majority of the voters stays or has come back, the leader tries to lift the seal.
+if shipping fails, or if it knows that the target cannot be restored. It then releases the ownership lease, so that new
+servers can restore at once, without waiting for the lease to expire. When no server asks for the final backup any more,
+and a majority of the voters stays or has come back, the leader tries to lift the seal.
 
 The seal records how far the stop has come, so that another leader can go on from there:
 
@@ -18,9 +18,9 @@ The seal records how far the stop has come, so that another leader can go on fro
 
 The pure functions at the end of ownership.py give the steps for each seal, and say whether the seal may be lifted.
 
-One task (`_run`) makes *attempts*. While requests (`FinalWanted`) keep coming, an attempt goes towards "saved", and
-each request extends its time limit. Otherwise an attempt lifts the seal. A change of leader ends the attempt at once,
-and so does a request that arrives while the seal is being lifted.
+One task (`_run`) makes one attempt after another. While requests (`FinalWanted`) keep coming, an attempt goes towards
+"saved", and each request extends its time limit. Otherwise an attempt lifts the seal. A change of leader ends the
+attempt at once, and so does a request that arrives while the seal is being lifted.
 
 `call_roll` finds out whether a majority of the voters stays. A stopping server uses it too.
 """
@@ -126,7 +126,7 @@ async def call_roll(ref: Callable[[str, str], Ref], own: RaftView, timeout_s: fl
 
     async def ask(voter: ServerView) -> None:
         # `WhoStops` asks which of the given members are stopping. Each voter is asked only about itself, because it
-        # knows that from the first moment of its stop. So a made-up member record will do, whatever gossip says of the
+        # knows that from the first moment of its stop. So a made-up member state will do, whatever gossip says of the
         # voter.
         itself = GossipMember(voter.id, voter.name, voter.address, MemberStatus.ALIVE, {}, 0, 0)
         with suppress(AskError):

@@ -1,8 +1,6 @@
 """Restores the target's state into a new cluster. The leader sends it through the log, while Raft refuses all clients.
 
-The *founders* are the empty servers that begin the cluster. The backup target has *bases*, which are whole backups, a
-log of later changes in numbered *segments*, and the *ownership lease*, which says which cluster may use the target. An
-*upload* in this file goes from the leader into Raft's log, not to the target.
+An upload in this file goes from the leader into Raft's log, not to the target.
 
 The cluster's first configuration has the flag `restoring`, and only a later configuration clears it. So the flag
 survives elections and restarts, and reaches every server that joins. A leader that finds the flag set continues the
@@ -14,7 +12,7 @@ The actor `mark` (ownership_actor.py) calls `Restorer.run` on the leader, which 
 1. It claims the ownership lease, so that no other cluster restores the same state.
 2. It downloads the latest base with the changes that were shipped after it, and verifies them.
 3. It sends that state through Raft's log in parts, has the indexes built, and commits it (storage/backup/staging.py).
-4. It adds a *takeover* segment to the target's log. If the previous owner is still alive and has shipped that segment's
+4. It adds a takeover segment to the target's log. If the previous owner is still alive and has shipped that segment's
    number first, the restore lacks those writes, and begins again.
 5. It clears the flag, and the cluster serves.
 
@@ -333,9 +331,9 @@ def _upload(
     if earlier and earlier.begin.plan and earlier.begin.upload == survey.upload_id(earlier.begin.plan):
         _log.info("resuming the restore after part %d of %d", earlier.parts, earlier.begin.parts)
         return earlier, upload(earlier.begin.plan)[1]
-    # The restored store jumps to a new range of revisions, an *epoch*, which is derived from the clock. The plan fixes
-    # that range, so an attempt that resumes with the same plan makes the same parts. `survey.ranks` counts the new
-    # revisions that are needed.
+    # The restored store jumps to a new epoch, whose range of revisions is derived from the clock. The plan fixes that
+    # range, so an attempt that resumes with the same plan makes the same parts. `survey.ranks` counts the new revisions
+    # that are needed.
     now_us, first = next_epoch(checked.head, store["revision"])
     plan = StorePlan("replace", now_us, first, first + len(survey.ranks))
     begin, parts = upload(plan)
@@ -400,15 +398,15 @@ def _takeover(
     """The segment with which this cluster takes over the target's log, or None for a program's own state machine.
 
     revision: the new store's revision right after the restore.
-    jumps: the records of the counters that give out keys for `Table.add`. If writes may be lost, the founders raise
-        these counters, so that no key is given out twice. The segment carries them, so that a later restore does not
-        lower them again.
+    jumps: the stored values of the counters that give out keys for `Table.add`. If writes may be lost, the founders
+        raise these counters, so that no key is given out twice. The segment carries them, so that a later restore does
+        not lower them again.
     """
     if me.app != STORE:
         return None
     head, base = found.head, found.base.name if found.base else ""
-    frame = ChangeSet(at, head.revision, revision, {**jumps}, kind="takeover", parent=head.cluster_id, base=base)
-    return Segment(found.last_number + 1, me.cluster_id, me.term, [frame])
+    change_set = ChangeSet(at, head.revision, revision, {**jumps}, kind="takeover", parent=head.cluster_id, base=base)
+    return Segment(found.last_number + 1, me.cluster_id, me.term, [change_set])
 
 
 def _was_shipped(found: ReplayedBackup) -> bool:

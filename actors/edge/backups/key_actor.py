@@ -1,19 +1,18 @@
 """On the leader, the actor `backup_key` puts a new backup key into use once every server has that key.
 
-A key comes into use when the leader writes a *record* to the target. That is a small file which names the key for all
-further writes, and holds the earlier keys, encrypted with that key (storage/backup/encrypted_target.py). The server's
-actors share a `BackupKeyring`, in which keys are named by their fingerprints:
+A key comes into use when the leader writes a key manifest to the target (storage/backup/encrypted_target.py). The
+server's actors share a `BackupKeyring`, in which keys are named by their fingerprints:
 
 - `own` is this server's --backup-key, and `old` is its --old-backup-key.
-- `known` has all keys that the server can use: those two, and any that it got from records or from other servers.
-- `in_use` is the key that the last record names, or "" if encryption has not begun.
-- `lost` has the earlier keys that the last record does not hold, because no server had them when it was written.
+- `known` has all keys that the server can use: those two, and any that it got from manifests or from other servers.
+- `in_use` is the key that the last manifest names, or "" if encryption has not begun.
+- `lost` has the earlier keys that the last manifest does not hold, because no server had them when it was written.
 - `names` has the file names that any actor has listed, by folder. The folder "" is the top of the target.
 
-Once a second, the leader asks the other servers for their keys, and writes a record if one is due (`_decide`). It then
-tells the actor `backups` whether the latest *base*, or whole backup, needs to be made again with the key in use. It
-also gives that actor warnings about unencrypted (*plain*) files and about servers that lack the key. It reuses the
-listings of other actors, so an idle cluster sends no more requests to the target because of this actor.
+Once a second, the leader asks the other servers for their keys, and writes a manifest if one is due (`_decide`). It
+then tells the actor `backups` whether the latest base needs to be made again with the key in use. It also gives that
+actor warnings about unencrypted files and about servers that lack the key. It reuses the listings of other actors, so
+an idle cluster sends no more requests to the target because of this actor.
 
 A server takes a new key from its file at once, and the previous key stays known. A server that has restarted since has
 only the new key, so as the leader it gets the previous key from the others. If all servers have the new key and none
@@ -76,7 +75,7 @@ def why_not_give_up(lacking: str, fingerprint: str, servers: Servers) -> str:
 
     lacking, fingerprint: the key in use, and the leader's own key.
 
-    The new record gives the key in use up, so that its files can no longer be read. That needs the answers of all
+    The new manifest gives the key in use up, so that its files can no longer be read. That needs the answers of all
     servers, because a server with another key, or a silent one, may be the one whose key is right.
     """
     advice = f"to replace key {lacking}, pass that key as --old-backup-key"
@@ -193,15 +192,15 @@ class BackupKeyActor(Actor):
         return BackupKeyChanged([*warnings, *self._times_of_lost_keys()], outdated)
 
     async def _decide(self, own: BackupKey, raft: RaftStatus, servers: Servers) -> None:
-        """Write a record for this server's key if one is due, or note in `_why_not` what prevents that.
+        """Write a manifest for this server's key if one is due, or note in `_why_not` what prevents that.
 
-        Each branch returns if no record is to be written. Otherwise all three go on to the code that writes it.
+        Each branch returns if no manifest is to be written. Otherwise all three go on to the code that writes it.
         """
         keys = self._keys
         async with self._deciding:
             lacking = "" if keys.in_use in keys.known else keys.in_use
             if lacking:
-                # No server has handed over the key in use, so the record would give that key up.
+                # No server has handed over the key in use, so the manifest would give that key up.
                 self._why_not = why_not_give_up(lacking, own.fingerprint, servers)
                 if self._why_not:
                     return
@@ -212,7 +211,7 @@ class BackupKeyActor(Actor):
                 if self._why_not:
                     return
             elif await self._has_manifest() and keys.lost.isdisjoint(keys.known):
-                # The key is in use. It needs a record again only if its record was deleted, or a lost key is back.
+                # The key is in use. It needs a manifest again only if its manifest was deleted, or a lost key is back.
                 return
             stored = await self._target.read(LEASE_NAME)
             if not stored or decode(stored.data, str(self._target)).cluster_id != self._identity.cluster_id:
@@ -224,10 +223,10 @@ class BackupKeyActor(Actor):
             _log.info("backups to %s are encrypted with the backup key %s", self._target, own.fingerprint)
 
     async def _has_manifest(self) -> bool:
-        """Whether the last record that this server knows of is still at the target."""
+        """Whether the last manifest that this server knows of is still at the target."""
         name = self._keys.manifests[-1].name
         if name not in self._keys.names[""]:
-            # The last listing may have begun before the record was written. A new one updates `names`.
+            # The last listing may have begun before the manifest was written. A new one updates `names`.
             await recent_entries(self._target)
         return name in self._keys.names[""]
 
@@ -280,7 +279,7 @@ class BackupKeyActor(Actor):
         return warnings
 
     async def _list(self) -> None:
-        """List the latest and the oldest files, and read the earlier keys from the records if there are several.
+        """List the latest and the oldest files, and read the earlier keys from the manifests if there are several.
 
         The results are not needed here, because the keyring notes all listings.
         """
@@ -305,8 +304,8 @@ class BackupKeyActor(Actor):
             return None
 
         # Normally a new key waits for failed voters too. But if the key in use was overwritten in its file and is not
-        # --old-backup-key, it exists only in memory, and a restart of all servers would lose it. The new record, which
-        # preserves that key, is then urgent, so failed voters are left out.
+        # --old-backup-key, it exists only in memory, and a restart of all servers would lose it. The new manifest,
+        # which preserves that key, is then urgent, so failed voters are left out.
         is_overwritten = keys.in_use != own.fingerprint and keys.in_use in keys.known
         is_urgent = is_overwritten and keys.known[keys.in_use] != keys.old
         addresses = await self._other_servers(raft, with_failed_voters=not is_urgent)

@@ -5,30 +5,27 @@ conditional put. If two servers race, the loser reads again. If the answer to a 
 the put worked.
 
 1. A cluster's leader renews the lease. A leader of an earlier term than the lease names may not do so.
-2. The lease is *free* if its owner has released it, or if a server has seen it unchanged for a while. That server uses
+2. The lease is free if its owner has released it, or if a server has seen it unchanged for a while. That server uses
    only its own clock, so clocks never have to agree.
-3. A cluster without data, whose servers are called *founders*, takes a free lease if the cluster key and the app match,
-   and if it can restore the latest backup. The lease says `restoring` until the restore is done.
+3. A cluster of founders, which has no data, takes a free lease if the cluster key and the app match, and if it can
+   restore the latest backup. The lease says `restoring` until the restore is done.
 4. A cluster with data does not take another cluster's lease, because its state may be older than that cluster's
    backups. There are two exceptions, and both need a free lease: the owner is the cluster from which this cluster was
    recovered, or the owners are founders that never finished restoring this cluster's own backup.
 5. A backup gets its number from the lease before the state is read. So if a paused owner uploads a backup late, that
    backup sorts before everything that the successor writes.
 6. If the lease has a cluster name, it passes only to a cluster that has the same name or is renaming it.
-7. If no leader renews the lease, a server with data keeps changing it. These *heartbeats* hold back founders, because
+7. If no leader renews the lease, a server with data keeps changing it. These heartbeats hold back founders, because
    that server may have writes that the target lacks. They do not hold back a recovered cluster.
 8. Founders and recovered clusters leave the lease alone if they have seen its owner alive in another deployment
    (expiry.py).
 9. The lease lists its previous owners, so that a returning cluster learns that it was replaced (ownership.py).
 
 In this file, `me` is the cluster that wants the lease, `found` is the lease as it was just read, and `backups` are the
-target's bases, oldest first. A *recovered* cluster is one that `recover` has made from survivors. It has a new id, but
-`descends` can tell from the id and the term where it came from (actors/shared/origin.py). Two clusters belong to
-different *deployments*, such as production and staging, if their cluster names or the DNS names of their peers differ.
+target's bases, oldest first. A recovered cluster has a new id, but `descends` can tell from the id and the term where
+it came from (actors/shared/origin.py).
 
-A *successor* is a cluster that goes on from another cluster's data. A cluster *ships* if it uploads its changes to a
-log at the target between its *bases*, which are whole backups. A *stale* lease is one that has expired, whereas a stale
-backup was read from a copy that may have been behind.
+A stale lease has expired, whereas a stale backup was read from a copy that may have been behind.
 
 Besides `claim`, the file has the tests of how an owner is related to `me`, and the changes that backups and the final
 release make to the lease.

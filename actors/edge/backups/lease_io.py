@@ -1,9 +1,9 @@
 """Reads, writes and probes the ownership lease at the target, and saves what this server has seen in a local file.
 
-The *ownership lease* is a file that says which cluster may use the backup target. `LeaseClient` does the I/O for the
-core in ownership.py. To *claim* the lease, it reads the lease, asks the core what to write in its place, and puts that
-on the condition that the lease is still unchanged. If another server was quicker, it begins again. A renewal is a claim
-too. To *probe* is to test whether the target really enforces such conditions, which some services ignore.
+`LeaseClient` does the I/O for the core in ownership.py. To claim the lease, it reads the lease, asks the core what to
+write in its place, and puts that on the condition that the lease is still unchanged. If another server was quicker, it
+begins again. A renewal is a claim too. `probe` tests whether the target really enforces such conditions, which some
+services ignore.
 
 Some targets accept only one write of a file in a second, so each put first waits for a free slot.
 

@@ -1,11 +1,6 @@
 """The messages of the actor `mark`, which looks after the ownership lease and decides whether its server may serve.
 
-The *ownership lease* is the file `quorate.mark` at the backup target.  It says which cluster may write there, and that
-cluster's leader renews it.  The *founders* of a new cluster may claim it once it is released or has expired, and then
-restore the data.  That makes their cluster the *successor* of the old one.
-
-`mark` gives its decision as a *verdict*, which is a permission to serve that runs out unless it is extended. The
-messages below come in four groups:
+The messages below come in four groups:
 
 - An actor that needs the lease for a backup sends `HoldLease`, `RecordBackup` or `ReleaseLease`, and gets a `Permit`.
 - A server without data of its own asks for a `DryRun`, to learn whether it is going to be restored.

@@ -2,12 +2,12 @@
 
 Only the leader knows what is wrong. It tells the other servers, so that `health` reports the problem on every server.
 
-The status is an `OwnershipStatus`, whose texts are called *lines*. A server's status comes from one of three sources:
+A server's `OwnershipStatus` comes from one of three sources:
 
 - On the leader, ownership.py notes its errors in `lease_error` and `restore_error`, and `publish` makes a status of
   them about once a second.
 - A follower gets the leader's status through `heard`.
-- A *founder*, which is an empty server that has no cluster yet, notes through `say` why it cannot found one.
+- A founder notes through `say` why it cannot found one.
 
 Only the leader's own errors last. All others run out unless they are repeated, so that those of a former leader do not
 stay for ever. A follower keeps them for `stale_s`, which is the lease's expiry.

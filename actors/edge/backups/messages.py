@@ -1,11 +1,6 @@
 """The messages of the actors `backups`, `backup_key` and `shipper`.
 
-They keep the *target* up to date, which is the folder or bucket of --backup-to. `backups` uploads *bases*, which are
-whole backups. `shipper` uploads the changes in between, as a log of numbered *segments*. If it cannot continue that
-log, it writes a *gap*, and only a new base makes later changes restorable. `backup_key` has the keys for encryption.
-
-A base's `log_from` is the number of the segment with which the log goes on after that base. The *ownership lease* is
-the file that says which cluster may write to the target. A *survivor* is a server that has data but no quorum.
+`backups` uploads bases, and `shipper` uploads the changes in between. `backup_key` has the keys for encryption.
 
 Some names on the wire are older than the names of their classes. They stay, because other releases use them.
 """

@@ -1,6 +1,6 @@
 """Who owns the backup target, and who may serve. This is a pure state machine, and each server has its own.
 
-New servers can restore a cluster's backups while that cluster is only cut off or frozen. They are then its *successor*,
+New servers can restore a cluster's backups while that cluster is only cut off or frozen. They are then its successor,
 and the old cluster must stop serving. This file finds out when that has happened. Its states change as follows, and the
 words of the table are explained below it.
 
@@ -26,23 +26,18 @@ words of the table are explained below it.
 Every change goes through `_enter`. The method `state` shows three more states, which only Raft knows: WAITING,
 RESTORING and SEALED. It also shows ASKING whenever the verdict has expired.
 
-The owner holds the *ownership lease*, a small file that its leader renews by conditional puts (lease.py). The inputs
-are Raft's status, the time, and the answers of the target and of other servers. The outputs are requests and the
-*verdict*, which says until when this server may serve. The times below are for an expiry (`stale_s`) of 30 s.
-
-A *recovered* cluster is one that `recover` has made from another's servers. Two clusters are of different
-*deployments*, such as production and staging, if they share neither a cluster name nor the DNS names of their peers. In
-Raft's status, `established` means that this server leads and has committed an entry of its term, and `restoring` that
-the cluster's *founders* have yet to finish their restore. A *survivor* is a server with data but no quorum.
+The owner's leader renews the ownership lease by conditional puts (lease.py). The inputs are Raft's status, the time,
+and the answers of the target and of other servers. The outputs are requests and the verdict (actors/shared/verdict.py).
+The times below are for an expiry (`stale_s`) of 30 s.
 
 When does a cluster stop serving?
-    - When it finds a *successor*, which is a cluster that continues from its data.
+    - When it finds a successor.
     - When its verdict expires. A verdict is valid for 15 s, and is extended while the server has a leader, so an
-      election costs nothing. A start, or 15 s frozen or without a leader, is a *pause*. After a pause the cluster has
-      to ask the target whether it has a successor.
+      election costs nothing. A start, or 15 s frozen or without a leader, counts as a pause. After a pause the cluster
+      has to ask the target whether it has a successor.
     - With --auto-recover, when it has reached neither the target nor all of its servers for 22 s (self_fencing.py).
-    - When its quorum shuts down, which *seals* the cluster against writes (`final_steps`). If the quorum stays after
-      all, `seal_after_claim` says whether the seal may be lifted.
+    - When its quorum shuts down, which seals the cluster (`final_steps`). If the quorum stays after all,
+      `seal_after_claim` says whether the seal may be lifted.
 
 When may new servers restore?
     When the ownership lease is free: it was released, or they have seen it unchanged for 30 s (`read_for_claim`).
@@ -56,11 +51,10 @@ What happens while the target is silent?
     until the two meet. New servers wait for the target, and start their 30 s again (`target_failed`). A cluster also
     waits if it knows that it was replaced, or if it is sealed and may have released the ownership lease.
 
-How does the actor drive this?
-    Once a second it calls `tick`, which extends the verdict. Separately it runs a *round*: it calls `begin_round`,
-    carries out each `next_request`, and reports the answer to the method that the request names. `me` is this cluster
-    as it would claim the lease. An empty server is *orphaned* if the lease shows that its cluster is over, and it then
-    starts anew (actors/server/survivor.py).
+How does the actor drive this? Once a second it calls `tick`, which extends the verdict. Separately it runs a round: it
+    calls `begin_round`, carries out each `next_request`, and reports the answer to the method that the request names.
+    `me` is this cluster as it would claim the lease. An empty server is *orphaned* if the lease shows that its cluster
+    is over, and it then starts anew (actors/server/survivor.py).
 """
 
 from collections.abc import Iterator, Sequence
@@ -533,8 +527,8 @@ class Ownership:
                 OwnershipRequest.RESTORE: raft.restoring and self._renewal is not None and not raft.sealed,
                 OwnershipRequest.REPORT: True,
             }
-        # `_round` iterates over all requests in their order, and keeps its place between calls. So a round considers
-        # each request once, at its turn, and with the answers to the earlier ones.
+        # `_round` iterates over all requests in their order, and keeps its position between calls. So a round considers
+        # each request once, in order, and with the answers to the earlier ones.
         return next(filter(due.get, self._round), None)
 
     def _is_renewal_due(self, me: Claimant, now: Time) -> bool:
@@ -699,7 +693,7 @@ class Ownership:
     def observed(self, me: Claimant, raft: RaftStatus, reading: LeaseReading) -> OwnershipLease | None:
         """Take the answer to `OBSERVE`. Returns a heartbeat to put in place of the ownership lease, if one is due.
 
-        A *heartbeat* is a change of the lease that keeps it from expiring. The method takes these steps:
+        The method takes these steps:
 
         1. It records the read in the count of the lease's expiry, and tells `unshipped` whether the target can take
            this server's writes.
@@ -708,8 +702,7 @@ class Ownership:
            with heartbeats. With --auto-recover, it stops once the target has its writes.
         4. Any other server checks whether it is orphaned.
 
-        A *newcomer* has a log, but no majority is known to have added it to the cluster. If it holds nothing that
-        founders would have to wait for, it is treated as empty.
+        If a newcomer holds nothing that founders would have to wait for, it is treated as empty.
         """
         found, now = reading.lease, reading.answered_at
         # The watch carries its count across restarts only for an empty server. With --auto-recover a survivor waits for

@@ -1,13 +1,9 @@
 """The actor `mark`, which decides whether this server's cluster owns the backup target, and so whether it may serve.
 
-The *ownership lease* is the file at the target that names the owner. If another cluster has restored the target's data,
-that *successor* takes the lease, and this cluster must stop serving. The *verdict* says until when this server may
-serve.
-
 The rules are in the pure core `Ownership` (ownership.py), and this actor does its I/O. It runs two loops:
 
-- A *tick*, at least once a second, lets the core extend its verdict. It never waits for the target.
-- A *round* asks the core for its requests, such as renewing the ownership lease or restoring a backup, and carries them
+- A tick, at least once a second, lets the core extend its verdict. It never waits for the target.
+- A round asks the core for its requests, such as renewing the ownership lease or restoring a backup, and carries them
   out in order. A request that may take long runs as a task, of which there is at most one of each kind.
 
 With --auto-recover, a third loop gives gossip's members to the core, which has to know which servers have left for

@@ -1,13 +1,12 @@
 """Finds out how much of a cluster's history the backup target has, so that `recover` drops no writes unknowingly.
 
-A *survivor*, which has data but no quorum, may be behind the target, because the lost leader may have shipped writes
-that never reached the survivor. The answer is a `RecoveryPoint`. It has the last revision that the target can restore,
-and the `term` and `index` of an entry of Raft's log up to which the target has all changes. `has_more` says that the
-target may have changes beyond that entry too. The caller compares the point with the end of the survivor's Raft log.
+A survivor may be behind the target, because the lost leader may have shipped writes that never reached the survivor.
+The answer is a `RecoveryPoint`. It has the last revision that the target can restore, and the `term` and `index` of an
+entry of Raft's log up to which the target has all changes. `has_more` says that the target may have changes beyond that
+entry too. The caller compares the point with the end of the survivor's Raft log.
 
-Two logs meet here. The *target's log* is a series of numbered *segments* of changes, stored in files called *parts*.
-The point comes from the cluster's last segments there. If there are none, it comes from the cluster's latest *base*,
-which is a whole backup. A base's `log_from` is the segment with which the target's log goes on after it.
+The point comes from the cluster's last segments in the target's log. If there are none, it comes from the cluster's
+latest base.
 
 The file also has the texts with which `recover` refuses or warns.
 """

@@ -1,10 +1,9 @@
 """Tests whether a target can be restored, with the same code that founders and `restore` use.
 
-The test has two steps. The *plan* needs only listings, so a leader makes a plan in each round of compaction. The
+The test has two steps. The plan needs only listings, so a leader makes a plan in each round of compaction. The
 *rehearsal* then downloads and verifies every file of the plan, and so costs as much as a restore.
 
-A restore reads the latest *base*, which is a whole backup, and then the *log* of later changes, in numbered segments. A
-listing alone cannot show that the newest files are gone. So the *ownership lease*, which the leader keeps rewriting,
+A listing alone cannot show that the newest files are gone. So the ownership lease, which the leader keeps rewriting,
 names the latest base (`latest`) and a segment that the log has reached (`shipped`).
 """
 

@@ -19,8 +19,7 @@ def first_wait_s(
     Usually it waits until the latest backup is `every_s` old. It does not wait in these cases:
 
     - There is no backup, or the latest is dated in the future.
-    - The latest is a *final* backup, which a cluster makes as it stops. That backup would otherwise pass for complete
-      while the cluster takes writes again.
+    - The latest is a final backup. That backup would otherwise pass for complete while the cluster takes writes again.
     - The latest is another cluster's, and this cluster does not upload its changes between backups (`ships`). If it
       does, those changes lead on from the other cluster's backup. So a cluster that has restored that backup, and keeps
       crashing, does not upload the whole store at each start.

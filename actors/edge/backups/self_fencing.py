@@ -1,9 +1,9 @@
 """With --auto-recover, stops a cluster before a part of it that is cut off can begin a successor. This is a pure core.
 
-A server without a quorum may empty itself, and restore the backups into a new cluster, the *successor*. Two clusters
-would then serve if the old majority were only cut off. But such a server first has to watch the target's *ownership
-lease* stay unchanged for the lease's whole expiry, and must have had no leader all that time. So no successor can begin
-within one expiry after either of these:
+A server without a quorum may empty itself, and restore the backups into a successor. Two clusters would then serve if
+the old majority were only cut off. But such a server first has to watch the target's ownership lease stay unchanged for
+the lease's whole expiry, and must have had no leader all that time. So no successor can begin within one expiry after
+either of these:
 
 - The leader has renewed the ownership lease.
 - The leader has heard from every server that could begin a successor.
@@ -11,7 +11,7 @@ within one expiry after either of these:
 The cluster serves for a share of the expiry after the later of the two, and then pauses. So an outage of the target
 alone pauses nothing, and neither does the loss of a server alone.
 
-The servers that *count* are those that could begin a successor: all voters, and the standbys that answer. A server goes
+The servers that count are those that could begin a successor: all voters, and the standbys that answer. A server goes
 on counting when it loses its vote, because it cannot know that behind a partition. It stops counting in three cases:
 
 - It is a silent standby while the leader renews the lease, since it has then been replaced (`renewed`).

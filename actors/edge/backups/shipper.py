@@ -3,17 +3,14 @@
 It runs on every server that has --backup-to. Clients' writes never wait for it, and it never waits for a whole backup.
 It has three tasks:
 
-- `_keep_cutting` asks Raft for the latest changes about once a second, and gives them to the core. That is a *cut*. The
-  changes come as *frames*, each of which leads from one revision to a later one.
-- `_keep_shipping` carries out the core's steps at the target, such as finding the log's end or uploading a *segment*,
-  which is a numbered file of frames. If the log cannot be continued, the segment holds a *gap*, and later changes can
-  be restored only from a new *base*, which is a whole backup.
-- `_follow` asks the leader what it has shipped. A follower keeps its frames until they are shipped, in case it becomes
-  the leader.
+- `_keep_cutting` asks Raft for a cut about once a second, and gives it to the core.
+- `_keep_shipping` carries out the core's steps at the target, such as finding the log's end or uploading a segment.
+- `_follow` asks the leader what it has shipped. A follower keeps its change sets until they are shipped, in case it
+  becomes the leader.
 
-Other actors can have the *tail* shipped at once, which is all that this server has applied (`ShipTail`). For a
-recovery, the actor also says whether the target is ahead of this server (`IsTargetAhead`). And it ships the uncommitted
-writes of a *survivor*, a server without a quorum that is about to give up its data (`HandOverLog`).
+With `ShipTail`, other actors ask it to ship at once all that this server has applied. For a recovery, the actor also
+says whether the target is ahead of this server (`IsTargetAhead`). And it ships the uncommitted writes of a survivor
+that is about to give up its data (`HandOverLog`).
 
 `self._core.server` says how this server stood at the last cut: `ships` if it runs the key-value store, `serves` if that
 store has been restored too, and `leads` if it is a leader that has applied an entry of its term.
@@ -66,11 +63,12 @@ from transport.telemetry.logs import logger
 from transport.wire import Json
 
 CUT_EVERY_S: Final = 1.0
-"""The longest time between cuts, whatever --ship-every is. A restore takes whole frames, so it can go to any second."""
+"""The longest time between cuts, whatever --ship-every is. A restore takes whole change sets, so it can go to any
+second."""
 STARTING_S: Final = 0.25
 """How soon it cuts again while the cluster restores, or a new leader catches up."""
 ANSWER_S: Final = 1.0
-"""The least *patience*, which is the time limit of a request to the target. It doubles after each slow failure."""
+"""The least time limit of a request to the target. It doubles after each slow failure."""
 ANSWER_MAX_S: Final = 16.0
 """Once the patience has grown beyond this, only the target's own time limits apply."""
 SLOW_BYTES_PER_S: Final = 2 << 20
@@ -186,7 +184,7 @@ class ShipperActor(Actor):
         try:
             if not (preview := await self._preview_of(msg)):
                 return Json("this server has not finished applying its log")
-            if preview.frames and await self._ship_uncommitted(preview) is NoSegment.DOES_NOT_FIT:
+            if preview.change_sets and await self._ship_uncommitted(preview) is NoSegment.DOES_NOT_FIT:
                 return Json(None)
             return Json("")
         except (BackupError, QuorateError, AskError) as error:
@@ -239,7 +237,8 @@ class ShipperActor(Actor):
             self._core.cut(self.context.boot_now(), cut)
 
     async def _ask_store(self, after: int | None, *, is_recall: bool = False, until: int = 0) -> ChangeBatch:
-        """Ask Raft for the frames after a revision. A *recall* gets one old frame from the store's history instead."""
+        """Ask Raft for the change sets after a revision. A recall gets one old change set from the store's history
+        instead."""
         request = ChangeBatchRequest(
             after, self._core.backlog.segment_bytes, self._core.backlog.bytes_max, is_recall, until
         )

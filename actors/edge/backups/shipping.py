@@ -1,25 +1,25 @@
 """The rules for uploading changes to the target's log (storage/backup/segments.py).
 
-This is a pure core, which the actor `shipper` drives (shipper.py). About once a second, that actor asks Raft for the
-store's latest changes. Such a *cut* brings them as *frames*, each of which leads from one revision to a later one.
-`Shipping` keeps the frames in its backlog, and packs them into numbered *segments*, which are the files of the log.
+This is a pure core, which the actor `shipper` drives (shipper.py). About once a second, that actor asks Raft for a cut
+of the store's latest changes (actors/raft/apply/changes.py). `Shipping` keeps the change sets in its backlog, and packs
+them into numbered segments.
 
 `step` tells the actor what to do next, and the actor reports what has happened through the other methods. For example,
 a new leader first gets `FindLogEnd`, and reports to `found` that the log ends with segment 17 at revision 900. Its next
-step is then segment 18 with the frames after revision 900, whose upload it reports to `stored`.
+step is then segment 18 with the change sets after revision 900, whose upload it reports to `stored`.
 
-1. Every server keeps its frames until it knows that they are shipped, so the frames keep their timestamps across an
-   outage or a change of leader. If the frames take too much room, the oldest are dropped, and are later rebuilt from
-   the history, one segment at a time. Rebuilt frames are *undated*, so a restore to a time within them gives a warning.
-   A server knows only when it applied a change. So its frames are undated too while it replays its log or lags behind.
+1. Every server keeps its change sets until it knows that they are shipped, so the change sets keep their timestamps
+   across an outage or a change of leader. If the change sets take too much room, the oldest are dropped, and are later
+   rebuilt from the history, one segment at a time. Rebuilt change sets are undated, so a restore to a time within them
+   gives a warning. A server knows only when it applied a change. So its change sets are undated too while it replays
+   its log or lags behind.
 2. A writer creates the segment with the next number. If that number is taken, the writer reads the end of the log and
    continues from there. So a lost answer, a former leader and a successor need no special rules.
-3. Any server may continue its own cluster's log, because frames hold only committed changes. The leader does so without
-   being asked. The only exception is a log that ends with a survivor's uncommitted entries (uncommitted.py).
-4. If the log cannot be continued, there is a *gap*, which only a new *base*, or whole backup, repairs. A base's
-   `log_from` is the segment with which the log goes on after it. To write a gap, a leader must have confirmed its
-   quorum and the ownership lease after reading the end of the log. Further segments are shipped meanwhile, and they
-   tell the next leader which base is still missing.
+3. Any server may continue its own cluster's log, because change sets hold only committed changes. The leader does so
+   without being asked. The only exception is a log that ends with a survivor's uncommitted entries (uncommitted.py).
+4. If the log cannot be continued, there is a gap, which only a new base repairs. To write a gap, a leader must have
+   confirmed its quorum and the ownership lease after reading the end of the log. Further segments are shipped
+   meanwhile, and they tell the next leader which base is still missing.
 5. A server whose copy is in doubt ships nothing. If copies have differed, a gap follows, because the damage may already
    have been shipped.
 6. Once segments are merged into one file and deleted, their numbers are free again. A writer that has been silent for
@@ -28,8 +28,8 @@ step is then segment 18 with the frames after revision 900, whose upload it repo
 7. A follower may commit and ship a change before its leader has applied it. The log then seems to have changes that the
    leader lacks. So when the leader has caught up with the log's end, it reads that end again and writes no gap.
 
-The *history* is the store's own record of its past changes. In a frame, a gap has the kind "break". Times named `now`
-are by the server's boot clock, whereas the `at` of a frame or a cut is a time of day.
+In a change set, a gap has the kind "break". Times named `now` are by the server's boot clock, whereas the `at` of a
+change set or a cut is a time of day.
 """
 
 from collections import deque
@@ -49,13 +49,14 @@ SEGMENT_BYTES: Final = 4 << 20
 SEGMENT_BYTES_MIN: Final = 1 << 20
 SEGMENTS_PER_BACKLOG: Final = 16
 """The backlog's size follows the memory limit, so that of a segment does too."""
-FRAME_BYTES: Final = 600
-"""About what a frame takes in memory beside its changes."""
+CHANGE_SET_BYTES: Final = 600
+"""About what a change set takes in memory beside its changes."""
 GAP_APART_S: Final = 0.002
-"""A gap is dated at least this long after the frame before, so that a time in whole milliseconds lies between them."""
+"""A gap is dated at least this long after the change set before, so that a time in whole milliseconds lies between
+them."""
 LATE_S: Final = 3.0
-"""A frame is undated if its changes may be this much older than its time. A healthy server needs less for one heartbeat
-from its leader and one cut."""
+"""A change set is undated if its changes may be this much older than its time. A healthy server needs less for one
+heartbeat from its leader and one cut."""
 SILENCE_S: Final = 30.0
 """If the log's end was last seen longer ago than this, it is read again after a put (rule 6)."""
 RETRY_MIN_S: Final = 0.25
@@ -72,10 +73,10 @@ class FindLogEnd:
 
 @frozen
 class ReadHistory:
-    """Cut one frame after a revision from the store's history, for `recalled`.
+    """Cut one change set after a revision from the store's history, for `recalled`.
 
-    until: the revision after which the backlog has the changes, or 0 if it has none. The frame should end there,
-        because a recalled frame has no timestamps and the backlog's frames do.
+    until: the revision after which the backlog has the changes, or 0 if it has none. The change set should end there,
+        because a recalled change set has no timestamps and the backlog's change sets do.
     """
 
     after: int
@@ -97,7 +98,7 @@ class LogEnd(NamedTuple):
     """Where the log ends. An empty log, or a damaged last segment, is of no cluster.
 
     number, cluster_id, term: those of the last segment.
-    revision, at: the revision that its last frame reaches, or -1, and that frame's time.
+    revision, at: the revision that its last change set reaches, or -1, and that change set's time.
     awaits_base: the least `log_from` that a base needs to repair the last gap; 0 without a gap.
     entry: the index in Raft's log up to which all changes are shipped; 0 if that is not known.
     uncommitted: set if the log ends with a survivor's uncommitted writes.
@@ -145,15 +146,15 @@ class RecoveryPoint:
 
 
 class _Waiting(NamedTuple):
-    """A frame in the backlog, with the time at which it was cut and its size in memory."""
+    """A change set in the backlog, with the time at which it was cut and its size in memory."""
 
-    frame: ChangeSet
+    change_set: ChangeSet
     since: float
     size: int
 
 
 class Backlog:
-    """The consecutive frames that are not known to be shipped, within a limit on their size."""
+    """The consecutive change sets that are not known to be shipped, within a limit on their size."""
 
     def __init__(self, bytes_max: int) -> None:
         self.bytes_max, self.size = bytes_max, 0
@@ -162,58 +163,81 @@ class Backlog:
 
     @property
     def since(self) -> float:
-        """When the oldest frame was cut; inf without one."""
+        """When the oldest change set was cut; inf without one."""
         return self._waiting[0].since if self._waiting else inf
 
     def gap(self, at: float, after: int, revision: int) -> ChangeSet:
-        """A gap in place of the frames. It is dated like the oldest, so that a restore to any later time warns."""
-        return _gap(self._waiting[0].frame if self._waiting else ChangeSet(at, after, revision), after, revision, at)
+        """A gap in place of the change sets. It is dated like the oldest, so that a restore to any later time warns."""
+        return _gap(
+            self._waiting[0].change_set if self._waiting else ChangeSet(at, after, revision), after, revision, at
+        )
 
     def earliest_at(self) -> float:
-        """The time of day from which a restore may need these frames; inf without one."""
+        """The time of day from which a restore may need these change sets; inf without one."""
         if not self._waiting:
             return inf
-        first = self._waiting[0].frame
+        first = self._waiting[0].change_set
         return first.since if first.is_undated else first.at
 
     def reached_at(self, revision: int) -> float:
-        """A time of day by which the store had a revision; inf if no frame tells."""
-        frames = (waiting.frame for waiting in self._waiting)
-        return next((frame.at for frame in frames if frame.kind == "changes" and frame.revision >= revision), inf)
+        """A time of day by which the store had a revision; inf if no change set tells."""
+        change_sets = (waiting.change_set for waiting in self._waiting)
+        return next(
+            (
+                change_set.at
+                for change_set in change_sets
+                if change_set.kind == "changes" and change_set.revision >= revision
+            ),
+            inf,
+        )
 
     def resumes_at(self, revision: int) -> int:
-        """The revision at which the first frame of changes beyond `revision` begins; 0 if there is no such frame."""
-        frames = (waiting.frame for waiting in self._waiting)
-        return next((frame.after for frame in frames if frame.kind == "changes" and frame.after > revision), 0)
+        """The revision at which the first change set of changes beyond `revision` begins; 0 if there is no such change
+        set."""
+        change_sets = (waiting.change_set for waiting in self._waiting)
+        return next(
+            (
+                change_set.after
+                for change_set in change_sets
+                if change_set.kind == "changes" and change_set.after > revision
+            ),
+            0,
+        )
 
-    def add(self, frame: ChangeSet, now: float) -> None:
-        """Add the next frame. If the backlog grows too large, one gap takes the place of its oldest frames."""
-        self._waiting.append(_Waiting(frame, now, FRAME_BYTES + size_of(frame.changes, frame.changes.values())))
+    def add(self, change_set: ChangeSet, now: float) -> None:
+        """Add the next change set. If the backlog grows too large, one gap replaces its oldest change sets."""
+        self._waiting.append(
+            _Waiting(change_set, now, CHANGE_SET_BYTES + size_of(change_set.changes, change_set.changes.values()))
+        )
         self.size += self._waiting[-1].size
         if self.size > self.bytes_max:
             first = last = self._waiting[0]
             while self.size > self.bytes_max:
                 last = self._pop()
-            gap = _gap(first.frame, first.frame.after, last.frame.revision)
+            gap = _gap(first.change_set, first.change_set.after, last.change_set.revision)
             self._waiting.appendleft(_Waiting(gap, first.since, 0))
 
     def drop(self, up_to: float = inf) -> None:
-        """Drop the frames up to a revision."""
-        while self._waiting and self._waiting[0].frame.revision <= up_to:
+        """Drop the change sets up to a revision."""
+        while self._waiting and self._waiting[0].change_set.revision <= up_to:
             self._pop()
 
     def following(self, revision: int) -> list[ChangeSet]:
-        """The oldest frames, as many as fit into one segment but at least one, if they lead on from this revision.
+        """The oldest change sets, as many as fit into one segment but at least one, if they lead on from this revision.
 
         The result is empty if the backlog is empty, begins with a gap, or begins after that revision.
         """
-        frames, size = [], 0
-        for frame, _, frame_size in self._waiting:
-            if frame.kind == "break" or frame.after > revision or (size and size + frame_size > self.segment_bytes):
+        change_sets, size = [], 0
+        for change_set, _, set_size in self._waiting:
+            if (
+                change_set.kind == "break"
+                or change_set.after > revision
+                or (size and size + set_size > self.segment_bytes)
+            ):
                 break
-            frames.append(frame)
-            revision, size = frame.revision, size + frame_size
-        return frames
+            change_sets.append(change_set)
+            revision, size = change_set.revision, size + set_size
+        return change_sets
 
     def _pop(self) -> _Waiting:
         self.size -= self._waiting[0].size
@@ -221,15 +245,16 @@ class Backlog:
 
 
 def _gap(first: ChangeSet, after: int, revision: int, at: float = inf) -> ChangeSet:
-    """A gap between two revisions, dated like `first`, the oldest frame that it replaces, but no later than `at`."""
+    """A gap between two revisions, dated like `first`, the oldest change set that it replaces, but no later than
+    `at`."""
     return ChangeSet(min(at, first.at), after, revision, kind="break", is_undated=first.is_undated, since=first.since)
 
 
 class Shipping:
     """One server's part in shipping. One step is under way at a time, and cuts go on meanwhile.
 
-    Three revisions describe its progress. The frames are cut up to `revision`, they are due up to `_wanted`, and they
-    are in the log up to `_shipped`.
+    Three revisions describe its progress. The change sets are cut up to `revision`, they are due up to `_wanted`, and
+    they are in the log up to `_shipped`.
 
     Two fields say which step comes next. While `_end` is None, the log's end has to be read. While `_sending` is set,
     that segment has to be put. Otherwise `_next` works out a new segment, and nothing happens if no change is due.
@@ -278,15 +303,15 @@ class Shipping:
         self._broken_at = inf
         """Since when changes have been unshipped because of the gap that awaits its base."""
         self._before_gap = 0.0
-        """The time of day of the last frame before the gap that this server has written."""
+        """The time of day of the last change set before the gap that this server has written."""
         self._complete_at = 0.0
         """All that was committed by this time of day has been cut; 0 if no such time is known."""
 
     # --- what happens at this server ---
 
     def cut(self, now: float, cut: ChangeBatch) -> None:
-        """Take the frames after `revision`."""
-        before, self.server = self.server, replace(cut, frames=[])
+        """Take the change sets after `revision`."""
+        before, self.server = self.server, replace(cut, change_sets=[])
         if (cut.cluster_id, cut.term, cut.leads) != (before.cluster_id, before.term, before.leads):
             # Another server may have shipped meanwhile, so the end of the log has to be read again.
             self._end = self._sending = None
@@ -296,21 +321,22 @@ class Shipping:
         if cut.differences > before.differences:
             # Rule 5: another difference between the servers' copies was found since the last cut.
             self.force_gap("the servers' copies of the store have differed")
-        for frame in self._dated(before, cut):
-            self.backlog.add(frame, now)
-            self.revision = frame.revision
-        if cut.doubt and self.revision is not None:  # Rule 5: the frames may be wrong, so a gap takes their place.
+        for change_set in self._dated(before, cut):
+            self.backlog.add(change_set, now)
+            self.revision = change_set.revision
+        if cut.doubt and self.revision is not None:  # Rule 5: the change sets may be wrong, so a gap replaces them.
             self._replace_backlog(now, self.backlog.gap(cut.at, 0, self.revision))
             self._sending = self._recalled = None
         self.backlog.drop(self._shipped)
-        if now >= self._due_at or any(frame.kind == "break" for frame in cut.frames):
+        if now >= self._due_at or any(change_set.kind == "break" for change_set in cut.change_sets):
             # Cuts do not come exactly on time, and one that is a little early must not wait for the next. So the next
             # changes are due half a cut's interval early. A gap is always due at once, because it needs a new base.
             self._wanted, self._due_at = cut.revision, now + self._every_s - min(self._every_s, 1.0) / 2
 
     def _dated(self, before: ChangeBatch, cut: ChangeBatch) -> list[ChangeSet]:
-        """The frames of a cut, marked if their changes may be older than they seem (rule 1)."""
-        # The new frames hold what was committed after `since`. If that is long ago, their own time says too little.
+        """The change sets of a cut, marked if their changes may be older than they seem (rule 1)."""
+        # The new change sets hold what was committed after `since`. If that is long ago, their own time says too
+        # little.
         since = self._complete_at
         # `lag_s` is how long ago the server last had all that was committed. Right after a pause or a partition,
         # heartbeats that were held up make that look short. So it is trusted only if the previous cut was recent and up
@@ -319,8 +345,8 @@ class Shipping:
         if cut.serves and (is_steady or not since):
             self._complete_at = max(0.0, cut.at - cut.lag_s)
         if before.is_loading or cut.is_loading or cut.at - since > LATE_S:
-            return [replace(frame, is_undated=True, since=since) for frame in cut.frames]
-        return cut.frames
+            return [replace(change_set, is_undated=True, since=since) for change_set in cut.change_sets]
+        return cut.change_sets
 
     def _has_caught_up(self, before: ChangeBatch) -> bool:
         """Whether this cut has just reached what another server has shipped in this term (rule 7)."""
@@ -344,7 +370,7 @@ class Shipping:
         self._base = max(self._base, log_from)
 
     def heard(self, now: float, leader: ShippingStatus) -> None:
-        """As a follower, take the leader's word for what is shipped, and drop those frames."""
+        """As a follower, take the leader's word for what is shipped, and drop those change sets."""
         if leader.number and not self.server.leads:
             # If a gap is open, this server's status should show it to be as old as the leader says.
             self._note_shipped(now - leader.unshipped_s, leader.number, leader.revision, leader.awaits_base)
@@ -376,12 +402,12 @@ class Shipping:
         if not why:
             if end.revision >= self._wanted:
                 return None
-            frames = self.backlog.following(end.revision) or self._recalled
-            if frames:
+            change_sets = self.backlog.following(end.revision) or self._recalled
+            if change_sets:
                 # A segment that reaches the present state names its entry of Raft's log (recovery_point.py).
-                index = server.applied_index if server.is_in_term and frames[-1].revision == server.revision else 0
+                index = server.applied_index if server.is_in_term and change_sets[-1].revision == server.revision else 0
                 self._sending = Segment(
-                    end.number + 1, server.cluster_id, server.term, frames, self._awaits_base, index
+                    end.number + 1, server.cluster_id, server.term, change_sets, self._awaits_base, index
                 )
                 return self._sending
             if self._recalled is None:
@@ -422,16 +448,17 @@ class Shipping:
             self._note_shipped(now, end.number, end.revision, end.awaits_base)
 
     def recalled(self, cut: ChangeBatch) -> None:
-        """Take the frame that the history has after the log's end. If it has none, a gap is due."""
-        # The frame comes dated with the present time. But a restore to a past time stops at the first frame that is too
-        # late, and so would never reach the backlog's frames behind this one. So it is dated no later than they are.
+        """Take the change set that the history has after the log's end. If it has none, a gap is due."""
+        # The change set comes dated with the present time. But a restore to a past time stops at the first change set
+        # that is too late, and so would never reach the backlog's change sets behind this one. So it is dated no later
+        # than they are.
         self._recalled = [
-            replace(frame, at=min(frame.at, self.backlog.reached_at(frame.revision)), is_undated=True)
-            for frame in cut.frames
-            if frame.kind == "changes" and not cut.doubt
+            replace(change_set, at=min(change_set.at, self.backlog.reached_at(change_set.revision)), is_undated=True)
+            for change_set in cut.change_sets
+            if change_set.kind == "changes" and not cut.doubt
         ]
         if self._recalled:
-            # The frame may reach beyond the last cut, and the log must not then seem to be ahead of this server.
+            # The change set may reach beyond the last cut, and the log must not then seem to be ahead of this server.
             self.server = replace(self.server, revision=cut.revision)
 
     def confirmed(self) -> bool:
@@ -443,14 +470,14 @@ class Shipping:
         if end is not None and not server.doubt:
             # If the log is empty or another cluster's, the gap leads from revision 0. Unless the log is empty, the gap
             # is undated, because after a recovery it stands for all that the survivor had not shipped, of any age.
-            frame = ChangeSet(server.at, 0, server.revision, kind="break", is_undated=end.number > 0)
+            change_set = ChangeSet(server.at, 0, server.revision, kind="break", is_undated=end.number > 0)
             if end.cluster_id == server.cluster_id:
-                # In this cluster's own log, the gap is dated like the oldest frame that is missing.
-                frame = self.backlog.gap(server.at, max(end.revision, 0), server.revision)
-                frame, self._before_gap = replace(frame, at=max(frame.at, end.at + GAP_APART_S)), end.at
+                # In this cluster's own log, the gap is dated like the oldest change set that is missing.
+                change_set = self.backlog.gap(server.at, max(end.revision, 0), server.revision)
+                change_set, self._before_gap = replace(change_set, at=max(change_set.at, end.at + GAP_APART_S)), end.at
             index = server.applied_index if server.is_in_term else 0
             # The gap takes the next number, so the base that repairs it must lead on with the number after that.
-            self._sending = Segment(end.number + 1, server.cluster_id, server.term, [frame], end.number + 2, index)
+            self._sending = Segment(end.number + 1, server.cluster_id, server.term, [change_set], end.number + 2, index)
             self._gap = LogEnd.of(self._sending)
         return self._sending is not None
 
@@ -524,14 +551,14 @@ class Shipping:
         return min(self.backlog.since, self._broken_at if self._awaits_base else inf)
 
     def _note_shipped(self, now: float, number: int, revision: int, awaits_base: int) -> None:
-        """Take the log's last segment and revision, and drop the frames that it has."""
-        # This comes before the frames are dropped, because those behind a gap cannot be restored until its base is
+        """Take the log's last segment and revision, and drop the change sets that it has."""
+        # This comes before the change sets are dropped, because those behind a gap cannot be restored until its base is
         # stored.
         self._broken_at = min(now, self._unshipped_since)
         self._number, self._shipped, self._awaited_base = number, revision, awaits_base
         self.backlog.drop(revision)
 
-    def _replace_backlog(self, now: float, frame: ChangeSet) -> None:
+    def _replace_backlog(self, now: float, change_set: ChangeSet) -> None:
         since = min(now, self.backlog.since)
         self.backlog.drop()
-        self.backlog.add(frame, since)
+        self.backlog.add(change_set, since)

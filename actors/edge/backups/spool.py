@@ -1,8 +1,8 @@
-"""Writes this server's state into a temporary backup file, the *spool*, from which it is then uploaded.
+"""Writes this server's state into a temporary backup file, from which it is then uploaded.
 
-Raft freezes a *view* of the state and hands it out one page at a time, so clients can go on writing. A thread encodes
-and writes each page. The file has no name, so a crash leaves nothing behind. It is in the data directory, because /tmp
-may be kept in memory.
+Raft freezes a view of the state and hands it out one page at a time, so clients can go on writing. A thread encodes and
+writes each page. The file has no name, so a crash leaves nothing behind. It is in the data directory, because /tmp may
+be kept in memory.
 
 `LocalReplica` is how the backups' actors reach the state: it waits until the state is up to date, and reads it from
 Raft. A `SpooledBackup` is the resulting file. Its digest shows whether an existing backup has the same content. The
@@ -147,7 +147,7 @@ class LocalReplica:
 
     @asynccontextmanager
     async def spooled(self, position: StatePosition, *, final: bool) -> AsyncIterator[SpooledBackup]:
-        """Spool the copy as it is now, which may be later than `position`. The file is gone after the block.
+        """Spool the copy as it is now, which may be later than `position`. The file is gone after the `with` block.
 
         Only the plain key-value store is saved as keys. Even a subclass of it counts as a program's own state machine.
         """

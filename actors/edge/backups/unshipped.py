@@ -1,8 +1,7 @@
 """Tracks how much of its data a server without a quorum has shipped to the backup target. This is a pure core.
 
-Such a server is a *survivor*. Empty servers, the *founders*, may restore the target's data into a new cluster, the
-*successor*, once the target's *ownership lease* has expired. Any write that only the survivor has would then be lost.
-So after it has lost its quorum, a survivor goes through these steps:
+Founders may restore the target's data into a successor once the ownership lease has expired. Any write that only a
+survivor has would then be lost. So after it has lost its quorum, a survivor goes through these steps:
 
 1. It keeps reading the lease, to learn whether it may still write to the target (`observed`).
 2. It ships the entries that it has applied (`must_ship`, `shipped`). Entries that it has only stored may never have

@@ -5,8 +5,8 @@ Only the console actor imports this module, since aiomonitor takes a third of a 
 1. The commands run in aiomonitor's thread, and never touch the server's state.  They run an operation on the server's
    event loop, with a time limit, so that the console answers even while that loop is blocked.
 2. A command has to report that it has finished, or the console hangs.  `on_server` does that.
-3. Enter on an empty line repeats the last command.  So `kill-actor` names an *incarnation*, the number that rises
-   with each restart of an actor.  If you repeat `kill-actor raft@1`, it does not kill the restarted `raft@2`.
+3. Enter on an empty line repeats the last command. So `kill-actor` names an incarnation. If you repeat `kill-actor
+   raft@1`, it does not kill the restarted `raft@2`.
 4. aiomonitor's command group is global to the process.  So the commands are added once, and find their server's
    `NodeMonitor` in click's `context.obj`.
 """

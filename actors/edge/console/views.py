@@ -208,9 +208,8 @@ def _store(raft: RaftStatus) -> str:
 def _releases(servers: Sequence[Row], upgrade: Row | None) -> Iterable[tuple[str, str]]:
     """The lines about which release each server runs, and about an upgrade that is not finished.
 
-    A cluster's *level* is the set of features that it uses.  `upgrade` says why the level has not risen yet.  Its
-    `waits_for` lists the servers that are not known to support the new level, and `held_by` those with a lower
-    --max-level.
+    `upgrade` says why the level has not risen yet. Its `waits_for` lists the servers that are not known to support the
+    new level, and `held_by` those with a lower --max-level.
     """
     names: dict[str, list[str]] = {}
     for server in servers:

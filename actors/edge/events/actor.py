@@ -3,9 +3,8 @@
 Clients follow the events of the cluster, and the replies to queries that this server has started.  Gossip never waits
 for this actor, so nothing here can delay gossip.
 
-A user event or query is one that somebody has sent through gossip. A *handler* is a command of --event-handler. Clients
-see every event at once, but handlers get member events and some user events *coalesced*: these are collected during a
-short window, and the handlers run once at its end (coalescing.py). A handler's output answers a query.
+A user event or query is one that somebody has sent through gossip. Clients see every event at once, but handlers get
+member events and some user events coalesced (coalescing.py). A handler's output answers a query.
 """
 
 import asyncio
@@ -69,7 +68,7 @@ _log = logger("quorate.events")
 
 
 class EventsActor(Actor):
-    """Publishes events and runs handlers.  An *incarnation* lasts from one start of the actor to its next restart.
+    """Publishes events and runs handlers.
 
     key_file: the server's key, which lets a handler run `quorate` commands against this server.
     backup_keys: the backup keys.  If one comes from an environment variable, handlers must not inherit that variable.
@@ -225,7 +224,7 @@ class EventsActor(Actor):
     # --- event handlers ---
 
     def _member_changed(self, member: GossipMember, *, forgotten: bool) -> None:
-        """Publish the event of a member's change, if it has one.  forgotten: gossip has dropped the member's record."""
+        """Publish the event of a member's change, if it has one. forgotten: gossip has dropped the member."""
         if member.id == self._identity.id:
             self._tags = member.tags
         event = self._known_members.change(member, forgotten=forgotten)

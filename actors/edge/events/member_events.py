@@ -2,8 +2,8 @@
 
 A member that is suspected, or that is leaving, gives no event yet.
 
-Gossip tells of every change of a member's record, and `KnownMembers` compares it with what it has seen before. A member
-*joins* when it becomes alive, also after a failure. An *update* is a new name, address or tags of a live member, and a
+Gossip tells of every change of a member's state, and `KnownMembers` compares it with what it has seen before. A member
+joins when it becomes alive, also after a failure. A new name, address or tags of a live member make an update, and a
 member is *reaped* when gossip forgets it.
 """
 
@@ -32,7 +32,7 @@ class KnownMembers:
         return member_id in self._details
 
     def change(self, member: GossipMember, *, forgotten: bool) -> MemberEvent | None:
-        """Note a member's new record, and return its event or None.  forgotten: gossip has dropped the record."""
+        """Note a member's new state, and return its event or None. forgotten: gossip has dropped the member."""
         if forgotten:
             self._details.pop(member.id, None)
             return MemberEvent.REAP if self._last.pop(member.id, None) else None

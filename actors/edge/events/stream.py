@@ -4,9 +4,9 @@ A client asks again and again for the entries after its cursor, and each questio
 blocking queries).  So the server stores nothing for a client but an open question.  A slow client learns how many
 entries it has missed.
 
-A cursor such as "3.1-42" consists of the feed's *run*, "3.1", and the number of entries that the client has passed.
-The run is a name that differs after each restart, when the numbers begin again.  So an old cursor is recognised, and
-its client starts again at the oldest entry.
+A cursor such as "3.1-42" consists of the feed's `run`, "3.1", and the number of entries that the client has passed. The
+run is a name that differs after each restart, when the numbers begin again. So an old cursor is recognised, and its
+client starts again at the oldest entry.
 """
 
 import asyncio

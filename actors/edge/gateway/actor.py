@@ -5,9 +5,8 @@ The decisions are made by two pure cores: `_core` for reads and writes (actors/e
 Operators' requests, such as `status`, run as tasks (actors/edge/gateway/operations/operations.py), and the actor writes
 the audit log's line for those that change something.
 
-Requests about data start no task and wait for no timer.  The handlers only note them, and `on_turn_end` sends what all
-messages of the turn led to, so the puts of a turn reach Raft as one message.  A *turn* is one batch of the messages in
-the actor's mailbox.  Each command or query travels with a *key*, a number by which its answer finds the request again.
+Requests about data start no task and wait for no timer. The handlers only note them, and `on_turn_end` sends what all
+messages of the turn led to, so the puts of a turn reach Raft as one message.
 
 To follow a request, start at `on_request`.  A large one first waits for its client's share of the time and is checked
 for its size (`_throttle`, `_screen`).  `_take` then admits it, and hands it to the core, the watches or an operation.
@@ -396,7 +395,7 @@ class Gateway(Actor):
         self._operate(replace(msg, is_audited=True), sender, 0, change)
 
     def _change_of(self, msg: Request | LimitedRequest, sender: Sender) -> AuditedChange | None:
-        """The audit log's record of a request, still without its outcome.
+        """The audit log's entry for a request, still without its outcome.
 
         The result is None if the operation needs no line, or if the actor that has sent the request writes the line.
         """

@@ -47,7 +47,7 @@ class BackupView:
     def __init__(self, keys: Keyspace) -> None:
         self._revision, self._time_ms = keys.revision, keys.time_ms
         # In this copy, a job's claim has the time that it has left, because another cluster's log has another time.
-        self._records = keys.stored_values.for_backup(keys.time_ms)
+        self._stored_values = keys.stored_values.for_backup(keys.time_ms)
         self._leases = keys.leases.of_key.copy()
         self._sweeps = [*keys.sweeps]
 
@@ -58,33 +58,33 @@ class BackupView:
         heads: list[bytes] = []
         size = 0
         # `ALL_KEYS[1]` lies after every key. Skipped keys count as `passed` too, so that a page is never much work.
-        for passed, (key, record) in enumerate(self._records.pairs(key_bytes(start), ALL_KEYS[1])):
+        for passed, (key, stored) in enumerate(self._stored_values.pairs(key_bytes(start), ALL_KEYS[1])):
             text = key_text(key)
             if passed >= PAGE_KEYS or size >= LIST_BYTES_MAX:
                 return BackupPage(self._revision, pairs, ttls_ms, text, heads)
-            if self._sweeps and any(sweep.takes(key, record) for sweep in self._sweeps):
+            if self._sweeps and any(sweep.takes(key, stored) for sweep in self._sweeps):
                 continue
-            value = value_of(record)
+            value = value_of(stored)
             pairs.append((text, value))
-            size += len(text) + len(record)
+            size += len(text) + len(stored)
             if key in self._leases:
                 ttls_ms[text] = self._leases[key].ttl_ms
                 size += len(text)
-                heads.append(self._leased_head(key, record))
+                heads.append(self._leased_head(key, stored))
             else:
-                heads.append(record[: len(record) - len(value)])
+                heads.append(stored[: len(stored) - len(value)])
         return BackupPage(self._revision, pairs, ttls_ms, "", heads)
 
-    def _leased_head(self, key: bytes, record: bytes) -> bytes:
-        """The head of a key with a lease, which is a record without the value.
+    def _leased_head(self, key: bytes, stored: bytes) -> bytes:
+        """The head of a key with a lease, which is a stored value without the value.
 
-        It is made anew, because a record that was written at the cluster's level 1 does not name its lease.
+        It is made anew, because a stored value that was written at the cluster's level 1 does not name its lease.
 
         A lease that has ended is not named, so that a restore does not bring it back.
         """
-        lease, fields = self._leases[key], key_value(key, record, with_value=False)
+        lease, fields = self._leases[key], key_value(key, stored, with_value=False)
         fields.lease = lease.id if lease.ends_ms > self._time_ms else 0
-        return stored_of(fields, deadline_of(record))
+        return stored_of(fields, deadline_of(stored))
 
 
 class StateView:

@@ -2,9 +2,9 @@
 
 This happens on a host that loses large packets. Without these rules, its heartbeats would prevent an election.
 
-1. Time alone is no evidence, because a slow link or a stalled disk delays commits too. A link counts as broken only if
-   its connection for entries has ended while its connection for heartbeats held. The kernel ends a connection when no
-   byte is acknowledged for five seconds. A follower reports its own broken connection to the leader.
+1. Time alone is no evidence, because a slow link or a stalled disk delays commits too. A link counts as *broken* only
+   if its connection for entries has ended while its connection for heartbeats held. The kernel ends a connection when
+   no byte is acknowledged for five seconds. A follower reports its own broken connection to the leader.
 2. A leader is *in the way* if nothing has been committed for ``STALL_S``, it has no majority without the broken links,
    and the voters that answer it are a majority without it.
 3. An election pauses reads, and does not help if every host has the fault. So the leader first asks the other voters to

@@ -12,10 +12,10 @@ per round trip (docs/internals/raft.md, rows 1 and 5).
    replaced with older copies can lead a term a second time, so the follower compares the bytes too.
 3. The commit index follows the leader's, but only as far as the follower has compared its log with this term's leader.
    If the news of a commit overtakes the entries, the follower remembers the news until they arrive.
-4. The answer to a mismatch has two indexes. The hint says after which entry the leader should try next. It skips the
-   whole conflicting term, but no committed entry. The other is the last index up to which the logs can still be equal,
+4. The answer to a mismatch has two indexes. The *hint* says after which entry the leader should try next. It skips the
+   whole conflicting term, but no committed entry. The `end` is the last index up to which the logs can still be equal,
    and shows the leader whether acknowledged entries were lost. For example, if entry 9 differs and its term here began
-   at entry 6, the hint is 5 and the other index is 8.
+   at entry 6, the hint is 5 and the end is 8.
 5. The follower accepts nothing more from a leader that would replace committed entries, because it may hold the last
    copy of an acknowledged write (`Divergence` in state.py).
 6. The follower accepts nothing from a log whose level it does not know, because it would apply the entries differently

@@ -9,8 +9,8 @@ A command is one transaction, so a server cannot interrupt it to send or answer 
    times as long as the entry took here, in addition to the usual timeout.
 4. A leader whose port has refused a connection gets no extra time.
 
-An entry counts as large from `LARGE_BYTES` on, and as long if `SLOWER` times the time that it took to apply reaches the
-shortest election timeout. These rules only postpone elections, so safety does not depend on them.
+An entry counts as large from `LARGE_BYTES` on, and as a *long entry* if `SLOWER` times the time that it took to apply
+reaches the shortest election timeout. These rules only postpone elections, so safety does not depend on them.
 """
 
 from collections import deque

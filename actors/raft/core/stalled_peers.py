@@ -3,7 +3,7 @@
 Such a peer does not help to commit anything, so it counts as failed, like a silent peer. The leader judges a peer only
 by its acknowledgements. That needs no report from the peer, so it works with every release.
 
-1. A peer counts as stalled if it lacks a committed entry, and has stored nothing for ``STUCK_TIMEOUTS`` election
+1. A *stalled peer* is one that lacks a committed entry, and has stored nothing for ``STUCK_TIMEOUTS`` election
    timeouts. A peer that stores too slowly is stalled once it is ``BEHIND_S`` behind.
 2. Time counts only while a majority is storing entries. So if all disks stall together, no peer is blamed.
 3. An idle cluster does not show whether the other disks work. So before the leader blames a peer there, it appends an

@@ -3,7 +3,7 @@
 The event loop keeps running. Without these rules, a leader would commit nothing while its heartbeats prevent an
 election.
 
-1. A write counts as stuck after twice the longest election timeout. A shorter stall costs less than a change of leader.
+1. A write is *stuck* after twice the longest election timeout. A shorter stall costs less than a change of leader.
 2. A leader hands over if a majority without it has an entry that its own disk lacks. From then on, it first waits for
    the time of rule 1, and for at least ``SLOWER`` times as long as that majority took. For example, if the others took
    3 s, it waits another 12 s. So the leader stays if all disks are slow, or if the other servers need its disk anyway.

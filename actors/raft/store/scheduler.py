@@ -20,7 +20,7 @@ applied the step, and pauses for about 10 ms more.
 
 `leader.step` is the last step: its index, when this leader finished applying it (`applied_at`), and how long that took
 (`took_s`). `leader.progress` has what each follower last reported, such as its applied index. A follower *lags* if it
-has not applied the latest steps. To be behind (core/state.py) is worse.
+has not applied the latest steps. It is worse off if it is behind (actors/raft/core/state.py).
 """
 
 from collections import deque

@@ -14,8 +14,8 @@ with the cluster's time, in order to warn the operator of a clock that is wrong.
 
 `core.clocks` (actors/raft/core/clocks.py) works out the cluster's time from the voters' clocks. A follower only knows
 what the last heartbeat has told it. A new leader's time is *hearsay* while it still rests on such a heartbeat, which
-may have been late by any amount. That file also says when a leader is in doubt. The clocks count as split if no
-majority of them agrees.
+may have been late by any amount. A leader whose clock has jumped, or disagrees with that hearsay, is not sure of the
+time until a quorum has told it their clocks. The clocks count as split if no majority of them agrees.
 
 `_lead_s` and `lead_ms` say how far this server's clock is ahead, and have nothing to do with the leader.
 """

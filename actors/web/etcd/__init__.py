@@ -1,8 +1,7 @@
 """etcd's v3 API on the key-value store (docs/operations/etcd.md), so that etcd's clients can use Quorate.
 
-A *transport*, which is JSON or gRPC, decodes a call and passes it to a *service*, such as KV or Watch.  The services
-know no transport.  To follow a call, read grpc_api.py or json_api.py, then services.py, keys.py, store_client.py and
-backend.py.
+A transport, JSON or gRPC, decodes a call and passes it to a service, such as KV or Watch. The services know no
+transport. To follow a call, read grpc_api.py or json_api.py, then services.py, keys.py, store_client.py and backend.py.
 
 - methods.py, messages.py, errors.py: the table of methods, and what storage/kv/messages/etcd_protocol.py lacks
 - services.py: a call's way to its handler; sizes.py: the memory that its result may need

@@ -1,8 +1,7 @@
 """etcd's service Auth, and `EtcdCaller`, which checks the rights of one call.
 
-Quorate has no users of etcd's kind.  It uses the tokens of its HTTP API (--http-tokens) in their place: the user is a
-token's name, and the password is the token.  A token's *grant* is its role, "read" or "write", and the prefixes of the
-keys that it may use.
+Quorate has no users of etcd's kind. It uses the tokens of its HTTP API (--http-tokens) in their place: the user is a
+token's name, and the password is the token.
 
 etcd's clients log in with Authenticate, and send what it returns with every call.  Here it returns the password itself.
 So a login is valid on every server, also after a restart, and ends when its entry leaves the file of tokens.
@@ -86,8 +85,7 @@ class EtcdCaller(Caller):
     def require_if_closed(self) -> None:
         """Require a token, or the server's own user, if this server is closed to strangers.  Raises EtcdError.
 
-        This is for a method that usually needs no token.  A *closed* server tells a caller without a token only whether
-        it is healthy.
+        This is for a method that usually needs no token.
         """
         if self.admission.is_closed or self.admission.is_for_own_user:
             self.require("read")

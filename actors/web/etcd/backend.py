@@ -1,13 +1,10 @@
 """Connects the services of etcd's API to the rest of their server.  Every failure is raised as an `EtcdError`.
 
-`Backend` sends all requests to the *gateway*, the actor that takes the requests of clients and finds the leader for
-them.  Services use `Backend.store` for commands and queries of the key-value store, and `Backend.ask` for operations
-such as `status`.
+`Backend` sends all requests to the gateway. Services use `Backend.store` for commands and queries of the key-value
+store, and `Backend.ask` for operations such as `status`.
 
-1. The commands of one iteration of the event loop go to the gateway as one request, which is a *batch*.  So do the
-   queries.
-2. etcd's clients do not number their writes, so this server does, in sessions of its own (storage/sessions.py).  A
-   *session* is the cluster's record of which numbers, or *sequences*, it has applied, and of their results.  The
+1. The commands of one pass of the event loop go to the gateway in one batch. So do the queries.
+2. etcd's clients do not number their writes, so this server does, in sessions of its own (storage/sessions.py). The
    gateway can then send a write again to a new leader, and it is still applied once.
 3. Writes of different sizes share no request and no session, or a small one would queue with a bulk load
    (actors/edge/gateway/data/write_window.py).
@@ -301,8 +298,8 @@ class Backend:
     async def revisions(self) -> Revisions:
         """The store's current revision, and the earliest at which a watch may start.
 
-        This asks the leader first, because a follower's copy may be a moment late.  If no leader answers in time, this
-        server's own copy does, which etcd calls a *serializable* read.
+        This asks the leader first, because a follower's copy may be a moment late. If no leader answers in time, this
+        server's own copy does, as for a serializable read.
         """
         found: Revisions | None = None
         if self.has_leader:

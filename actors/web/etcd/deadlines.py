@@ -32,7 +32,7 @@ def last_grant_at(deadline: float, timeout_s: float) -> float:
 
 
 def json_limit(timeout: str | None, caller: EtcdCaller) -> AbstractContextManager[None]:
-    """Ends its block with an EtcdError after a request's `Grpc-Timeout`.  As in etcd, 0 means no limit."""
+    """Ends its `with` block with an EtcdError after a request's `Grpc-Timeout`. As in etcd, 0 means no limit."""
     if not timeout:
         return _NO_LIMIT
     found = _JSON_TIMEOUT.fullmatch(timeout)
@@ -62,6 +62,6 @@ def _limit(timeout_s: float, caller: EtcdCaller) -> Iterator[None]:
         raise
     finally:
         timer.cancel()
-        # The block may also have caught the cancellation, or replaced it with another error.
+        # The `with` block may also have caught the cancellation, or replaced it with another error.
         if is_over:
             task.uncancel()

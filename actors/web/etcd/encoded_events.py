@@ -4,9 +4,8 @@ Responses to a thousand watchers of `/jobs/` differ only in the field `watch_id`
 `EventBatch`, which keeps its encoded form without that field.  watch.py gathers the batches of one stream in a
 `Fanout`, which adds each watcher's id to the shared bytes.
 
-A `KeyChange` is the store's form of an event.  It has the key's *records* before and after the change, each of which is
-a value with its revisions and lease, or None.  A watcher with the option `prev_kv` wants the record before too.  *News*
-are the events that a watcher has yet to get.
+A `KeyChange` is the store's form of an event. It has the key's stored values from before and after the change, each of
+which may be None. A watcher with the option `prev_kv` wants the value before too.
 """
 
 from bisect import bisect_right
@@ -28,7 +27,7 @@ FRAGMENT_BYTES: Final = 1 << 20
 """If a watcher has the option `fragment`, news beyond this size are split into several responses."""
 
 _CHANGE_BYTES: Final = 200
-"""About what a change takes beside its key and records."""
+"""About what a change takes beside its key and values."""
 _WATCH_ID_TAG: Final = 2 << 3
 """The byte that begins `watch_id` in protobuf.  It has the field's number, 2, and three zero bits for a varint."""
 
@@ -63,13 +62,13 @@ class EventBatch:
         if FilterType.NOPUT in filters or FilterType.NODELETE in filters:
             changes = _filtered(changes, filters)
         if not prev_kv:
-            # The records before the changes are dropped, so that they take no memory while the batch is kept.
+            # The values before the changes are dropped, so that they take no memory while the batch is kept.
             changes = [KeyChange(change.revision, change.key, None, change.after) for change in changes]
         return cls(changes, revision, prev_kv=prev_kv)
 
     @property
     def lacks_previous(self) -> bool:
-        """Whether the store's answer had no room for a record that `prev_kv` asks for.  feed.py then asks again."""
+        """Whether the store's answer had no room for a value that `prev_kv` asks for.  feed.py then asks again."""
         return self._prev_kv and any(change.before == LEFT_OUT for change in self._changes)
 
     def after(self, revision: int) -> EventBatch:
@@ -146,14 +145,15 @@ def _filtered(changes: list[KeyChange], filters: Collection[FilterType]) -> list
 
 
 def _with_first_values(changes: list[KeyChange]) -> list[KeyChange]:
-    """Give all changes of a key within one revision the record from before that revision.
+    """Give all changes of a key within one revision the value from before that revision.
 
     That is the `prev_kv` of each of them in etcd.  It would be lost if a filter or a fragment parted a later change
     from the first.
     """
-    records: dict[tuple[int, bytes], bytes | None] = {}
+    stored_values: dict[tuple[int, bytes], bytes | None] = {}
     return [
-        replace(change, before=records.setdefault((change.revision, change.key), change.before)) for change in changes
+        replace(change, before=stored_values.setdefault((change.revision, change.key), change.before))
+        for change in changes
     ]
 
 

@@ -1,8 +1,8 @@
 """Lets json_api.py serve a request in JSON without knowing whether it came by HTTP/1 or by HTTP/2.
 
-An *exchange* is one request and its response.  `HttpExchange` is the interface, and `Http1Exchange` implements it on
-aiohttp.  JSON also has to work over HTTP/2, because over TLS the port picks HTTP/2 whenever a client offers it.
-Proxies of gRPC need that, but curl and Go's clients offer it too.
+`HttpExchange` is the interface to one request and its response, and `Http1Exchange` implements it on aiohttp. JSON also
+has to work over HTTP/2, because over TLS the port picks HTTP/2 whenever a client offers it. Proxies of gRPC need that,
+but curl and Go's clients offer it too.
 """
 
 from collections.abc import AsyncIterable, Collection, Mapping

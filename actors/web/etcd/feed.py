@@ -1,21 +1,21 @@
 """The feed reads the store's changes once, for all watchers of etcd's API on a server.
 
-A *watcher* is one watch that a client has created on its stream.  watch.py adds the watchers to the feed, and sends
-them their events.  The feed has one task, which asks the server again and again for the changes of all keys after its
-*cursor*, the revision up to which it has read.  It sorts them by the watched ranges, or *spans*, into *news*: batches
-of events that are ready to be sent.
+A *watcher* is one watch that a client has created on its stream. watch.py adds the watchers to the feed, and sends them
+their events. The feed has one task, which asks the server again and again for the changes of all keys after its
+`cursor`, the revision up to which it has read. It sorts them by the watched spans into *news*: batches of events that
+are ready to be sent.
 
-A watcher is *idle* if it has been sent everything up to the cursor.  Otherwise it is *busy*, and its stream has to
-serve it.  The store's *history* is its record of past changes, and a *record* is a key's value with its revisions.
+A watcher is *idle* if it has been sent everything up to the cursor. Otherwise it is busy, and its stream has to serve
+it.
 
 1. Watchers with the same range and options are a group, and get the same `EventBatch`.
 2. A group keeps its news until all its watchers have taken them.  A watcher has only a revision, and no queue.
 3. All groups together keep at most HELD_BYTES_MAX.  Beyond that, the group that has kept news longest loses its oldest.
-4. A busy watcher is *behind* if it needs changes that are older than its group's news.  It reads the store's history in
+4. A busy watcher is behind if it needs changes that are older than its group's news. It reads the store's history in
    steps, until it has reached the news.
 5. If the history drops changes before the feed has read them, all watchers are behind.  Each then asks the store, which
    knows whether a dropped change was in that watcher's span.
-6. The option `prev_kv` asks for each key's record from before its change.  For a very large revision, the store's
+6. The option `prev_kv` asks for each key's value from before its change.  For a very large revision, the store's
    answer has no room for all of those.  A watcher that wants them falls behind, and reads that revision for its own
    span.
 """
@@ -50,7 +50,7 @@ if TYPE_CHECKING:
 HELD_BYTES_MAX: Final = 16 << 20
 """The most news that the feed keeps (rule 3)."""
 PREVIOUS_BYTES_MAX: Final = 64 << 20
-"""The most bytes of previous records that a watcher gets for one revision (rule 6).  They leave in one message."""
+"""The most bytes of previous values that a watcher gets for one revision (rule 6).  They leave in one message."""
 
 _POLL_S: Final = 2.0
 """How long one query waits for changes."""
@@ -188,7 +188,7 @@ class WatchFeed:
     async def read(self, watcher: EtcdWatcher, previous_bytes: int = 0) -> EventBatch:
         """The next events for a watcher that is not idle.  Raises EtcdError if the history has dropped its changes.
 
-        previous_bytes: if one answer of the store lacks records for `prev_kv`, ask for more of them up to this size.
+        previous_bytes: if one answer of the store lacks values for `prev_kv`, ask for more of them up to this size.
         """
         if not watcher.is_behind:
             return watcher.next_news()
@@ -197,7 +197,7 @@ class WatchFeed:
         news = EventBatch.of(found.changes, max(found.revision, watcher.after), *group.options)
         if not news.lacks_previous:
             return news
-        # Rule 6.  A revision with missing records is always the last of its answer.  The revisions before it are
+        # Rule 6.  A revision with missing values is always the last of its answer.  The revisions before it are
         # complete, so they are sent first, and it is read by itself in the next step.
         revision = found.changes[-1].revision
         earlier = [change for change in found.changes if change.revision < revision]
@@ -207,10 +207,10 @@ class WatchFeed:
         return EventBatch.of(await self._with_previous(group.span, revision, previous_bytes), revision, *group.options)
 
     async def _with_previous(self, span: Span, revision: int, bytes_max: int) -> list[KeyChange]:
-        """The changes of a span at one revision, with their previous records up to about `bytes_max`.
+        """The changes of a span at one revision, with their previous values up to about `bytes_max`.
 
         This asks the store directly.  The gateway may share an answer among several watches, and so spend its room on
-        the records of other ranges.
+        the values of other ranges.
         """
         changes: list[KeyChange] = []
         size = 0
@@ -221,7 +221,7 @@ class WatchFeed:
             if found.revision < revision:  # This server's copy has gone back, because it is applying its log again.
                 raise EtcdError(*errors.TIMED_OUT)
             rest = [change for change in found.changes if change.revision == revision]
-            # The next query skips the changes that have come with their records.
+            # The next query skips the changes that have come with their values.
             whole = [*takewhile(lambda one: one.before != LEFT_OUT, rest)]
             size += sum(len(change.before or b"") for change in whole)
             if len(whole) == len(rest) or size >= bytes_max:
@@ -279,7 +279,7 @@ class WatchFeed:
     def _spread(self, found: KeyChanges) -> None:
         """Turn changes into news for each group whose span they touch, and move the cursor."""
         made: dict[tuple[object, ...], EventBatch] = {}
-        # `added` measures the work of this call in bytes, and `is_cut` says that records are missing (rule 6).
+        # `added` measures the work of this call in bytes, and `is_cut` says that values are missing (rule 6).
         added, is_cut = 0, any(change.before == LEFT_OUT for change in found.changes)
         for span, changes in self._spans.by_span(found.changes).items():
             for options, group in self._groups[span].items():

@@ -7,7 +7,7 @@ A call such as `/etcdserverpb.KV/Range` usually gets a task, which takes these s
 3. Let services.py make the response.
 4. Send it.  A large request or response first waits for room in the server's memory budget.
 
-The most frequent calls are answered without a task (grpc_direct.py).  A *unary* call has one request and one response.
+The most frequent calls are answered without a task (grpc_direct.py).
 
 Each call has an `EtcdCaller`, which holds its rights and its reservations in the memory budget: `caller.body` for the
 request, and `caller.answer` for the response.  `take` reserves at once or returns False, and `wait` waits for room.  Up

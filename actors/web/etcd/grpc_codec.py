@@ -1,7 +1,7 @@
 """Converts the messages of gRPC between protobuf and the Structs that the services use.
 
-Fields are matched by name, and a Struct may have fewer of them. For each kind of request, `Codec` builds a *reader*
-once: a function that takes a protobuf message and returns the Struct. A response goes the other way through a dict.
+Fields are matched by name, and a Struct may have fewer of them. For each kind of request, `Codec` builds a function
+once, which takes a protobuf message and returns the Struct. A response goes the other way through a dict.
 """
 
 from collections.abc import Callable

@@ -1,13 +1,13 @@
 """The short way for the most frequent calls of gRPC: a get, a put, and an update as Kubernetes makes it.
 
-On the *usual way* (grpc_api.py), each call gets a task, which awaits a future for the store's result.  That task and
-its coroutines cost as much as all the rest of a get.  So here a `DirectCall` takes the future's place in a batch of
-commands or queries (backend.py), and the batch answers the client by calling `set_result`.
+On the usual way (grpc_api.py), each call gets a task, which awaits a future for the store's result. That task and its
+coroutines cost as much as all the rest of a get. So here a `DirectCall` stands in for the future in a batch of commands
+or queries (backend.py), and the batch answers the client by calling `set_result`.
 
-The rights and limits are the same on both ways.  A call that is refused, or would have to wait for anything but the
-store, is left for the usual way.  Its request stays in the stream's buffer for that.  So a call can even be *repeated*
-on the usual way after its result has come, as long as it has changed nothing.  For example, a get is repeated if its
-value finds no room in the server's memory budget.
+The rights and limits are the same on both ways. A call that is refused, or would have to wait for anything but the
+store, is left for the usual way. Its request stays in the stream's buffer for that. So a call can even be repeated on
+the usual way after its result has come, as long as it has changed nothing. For example, a get is repeated if its value
+finds no room in the server's memory budget.
 
 The `EtcdCaller` of a call holds its reservations in that budget: `body` for the request, `result` for what the store
 may return, and `answer` for the response.  `take` reserves at once or returns False, and `wait` waits for room.
@@ -181,7 +181,8 @@ class DirectCall:
         self._calls.backend.sign(response.header)
         message = self._codec.encode(response)
         if not self._call.answer(message):
-            # The response does not fit into one frame, or the client has no room for it now.  A task has to send it.
+            # The response does not fit into one HTTP/2 frame, or the client has no room for it now. A task has to send
+            # it.
             self._call.stream.unread.clear()
             self._call.start(partial(self._send, message)).add_done_callback(self._release)
 

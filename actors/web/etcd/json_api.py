@@ -1,7 +1,7 @@
 """Serves etcd's methods as JSON, as etcd's own JSON gateway does, and also /version, /health and /metrics.
 
-A call is a POST of its request to a path such as /v3/kv/put.  A *unary* call has one request and one response.  The
-body of a *stream* may have several requests, one after the other, and its responses are lines {"result": …}.
+A call is a POST of its request to a path such as /v3/kv/put. The body of a stream may have several requests, one after
+the other, and its responses are lines {"result": …}.
 
 The actor passes requests over HTTP/1 to `answer_http1`, and grpc_api.py passes those over HTTP/2 to `answer`. An
 `HttpExchange` (exchanges.py) hides the difference. Every request first passes the checks of HTTP

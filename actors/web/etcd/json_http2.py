@@ -1,8 +1,7 @@
 """Lets json_api.py serve a request that has come over HTTP/2, as from `curl --http2`.
 
 actors/web/etcd/grpc/connection.py makes a `GrpcCall` of every HTTP/2 stream, even one that does not carry gRPC.
-`Http2Exchange` adapts such a call to the interface `HttpExchange` (exchanges.py), an *exchange* being one request and
-its response.
+`Http2Exchange` adapts such a call to the interface `HttpExchange` (exchanges.py).
 
 A handler reads the body, and then answers in one of three ways.  It returns a `SmallResponse`, or calls `respond` with
 a long response, or calls `write` for each line of a stream.  Afterwards grpc_api.py calls `skip_body` and `finish`.

@@ -1,7 +1,7 @@
 """etcd's services KV and Lease.  They check the caller's rights and reserve memory, and the store does the rest.
 
-services.py calls the handlers, whose docstrings are copied into docs/reference/etcd.md.  They reach the store through
-store_client.py.  A *serializable* read is etcd's name for one from this server's own copy, which may be stale.
+services.py calls the handlers, whose docstrings are copied into docs/reference/etcd.md. They reach the store through
+store_client.py. What etcd calls a serializable read is a stale read.
 
 `caller.result` and `caller.answer` are a call's two reservations in the server's memory budget: one for what the store
 may return, and one for what waits to be sent.  Their `take` returns False if there is no room, and their `wait` waits

@@ -1,13 +1,13 @@
 """etcd's services Lock and Election.  They use the same keys as etcd's client libraries and quorate/lock.py.
 
-A *contender* is a call that wants a lock, or wants to win an election.  It creates the key NAME/LEASE with its lease,
-so the keys under NAME/ form a *queue* in the order of their creation.  The oldest key holds the lock, or leads.  Every
-other contender watches the key right before its own.  An election differs from a lock only in that its keys have
-values.  "Leader" here means its winner, and never Raft's leader.
+A *contender* is a call that wants a lock, or wants to win an election. It creates the key NAME/LEASE with its lease, so
+the keys under NAME/ form a queue in the order of their creation. The oldest key holds the lock, or leads. Every other
+contender watches the key right before its own. An election differs from a lock only in that its keys have values.
+"Leader" here means its winner, and never Raft's leader.
 
-A call that fails deletes its key.  But calls with the same lease share one key, even at different servers, and another
-call may have won with it.  So a call that finds the key already there *marks* it by writing it again.  A key at the
-head of the queue is then deleted only by the call that created it, and only if it is unmarked (`_departure`).
+A call that fails deletes its key. But calls with the same lease share one key, even at different servers, and another
+call may have won with it. So a call that finds the key already there marks it by writing it again. A key at the head of
+the queue is then deleted only by the call that created it, and only if it is unmarked (`_departure`).
 
 services.py calls the handlers, whose docstrings are copied into docs/reference/etcd.md.
 """
@@ -46,7 +46,7 @@ _LEAVE_PAUSE_S: Final = 0.5
 
 
 class _ContenderKey(NamedTuple):
-    """A contender's place in the queue, which is the key that it has created or found.
+    """The key that a contender has created or found in the queue.
 
     A key that it has found may be attached to a lease other than the one in the key's name (see `_win`).
     """
@@ -146,7 +146,7 @@ class LockService:
     async def _win(
         self, name: bytes, lease: int, value: bytes | None, caller: EtcdCaller
     ) -> tuple[kv.ResponseHeader, m.LeaderKey]:
-        """Join the queue, or find the lease's place in it, and wait to be first.  value: None for a lock.
+        """Join the queue, or find the lease's key in it, and wait to be first. value: None for a lock.
 
         If the call fails or is cancelled, it leaves the queue again.
         """

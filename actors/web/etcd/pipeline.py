@@ -3,8 +3,8 @@
 The streams that renew leases (keys.py) and create watches (watch.py) use this.  One at a time, each of their requests
 would wait for a round trip to a majority, and a stream would manage only a few hundred a second.
 
-A stream can always have one request in progress.  Each further one needs a *slot*, which all streams share, and the
-stream is not read while it cannot get one.
+A stream can always have one request in progress. Each further one needs a slot, which all streams share, and the stream
+is not read while it cannot get one.
 """
 
 import asyncio

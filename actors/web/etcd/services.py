@@ -132,7 +132,7 @@ class Services:
 
 
 def _change(method: Rpc, caller: EtcdCaller, request: Any = None) -> AuditedChange:
-    """The audit log's record of a call, still without its outcome."""
+    """The audit log's entry for a call, still without its outcome."""
     transport = caller.transport
     details: dict[str, object] = {"revision": getattr(request, "revision", 0)}
     if type(request) is AlarmRequest:

@@ -1,8 +1,8 @@
 """etcd's method Maintenance/Snapshot, which streams a backup to `etcdctl snapshot save`.
 
-The file is in Quorate's own format (storage/backup/file_format.py), and ends with a SHA-256 digest, as etcd's do.  The
-keys come page by page from a *view*, a frozen copy of the store that the server keeps under a random number
-(actors/raft/apply/backups.py).  The next page is read only when the client has taken the one before.
+The file is in Quorate's own format (storage/backup/file_format.py), and ends with a SHA-256 digest, as etcd's do. The
+keys come page by page from a frozen view that the server keeps under a random number (actors/raft/apply/backups.py).
+The next page is read only when the client has taken the one before.
 
 The first message has to tell the file's size.  So the view is read twice: once to count the bytes, and once to send
 them.

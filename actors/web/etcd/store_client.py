@@ -4,10 +4,10 @@ The services (keys.py, locks.py) call `EtcdStore`, and backend.py gives it the f
 store's side is storage/kv/etcd/etcd_commands.py.  Most requests are one command or query.  Three kinds take several, so
 that the store never blocks the event loop for long, and no command depends on how much history a server has kept:
 
-- A range is read in *pages*, all at the revision of the first.  The store keeps a frozen *view* of that revision until
-  the last page is read (storage/kv/state/read_views.py).  A long range is returned as a `LongRange`, whose later pages
-  are read as the client takes them.  If it is not in the order of its keys, the keys are read and sorted first, and
-  only their values are read later.
+- A range is read in pages, all at the revision of the first. The store keeps a frozen view of that revision until the
+  last page is read (storage/kv/state/read_views.py). A long range is returned as a `LongRange`, whose later pages are
+  read as the client takes them. If it is not in the order of its keys, the keys are read and sorted first, and only
+  their values are read later.
 - A range with more keys than one command may remove is deleted in steps, each at a revision of its own.  The store
   takes the steps by itself, and further commands only ask whether it has finished.
 - A transaction's reads at earlier revisions are made before it.  The past does not change, so the result is the
@@ -90,7 +90,7 @@ class _SortedKeys:
 
 @frozen
 class LongRange:
-    """The answer to a range, of which only the first keys, its *head*, are in memory.  `parts` yields all of it.
+    """The answer to a range, of which only the first keys are in memory. `parts` yields all of it.
 
     following: the query for the next page.  query: sends such a query to the store.
     """

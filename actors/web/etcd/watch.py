@@ -1,20 +1,18 @@
 """etcd's service Watch, which sends clients the changes of ranges of keys.
 
-A client opens a *stream*, and creates any number of *watchers* on it.  `_WatchStream.responses` yields all that the
-stream sends, and the transport takes the next response only when the client has room for it.
+A client opens a stream, and creates any number of watchers on it. `_WatchStream.responses` yields all that the stream
+sends, and the transport takes the next response only when the client has room for it.
 
-The watchers get their changes from the server's *feed* (feed.py), which has read the store up to its *cursor*.  *News*
-are the events that the feed keeps for a watcher.  A watcher is *idle* if it has been sent everything, and *behind* if
-the feed does not have its next changes, which then come from the store's history.  A client may also ask for
-*progress*, which is a revision up to which it has all events.
+The watchers get their changes from the server's feed (feed.py). A client may also ask for *progress*, which is a
+revision up to which it has all events.
 
 A watcher has been sent every change up to its revision `after`.  Its `seen` is the last revision that its client was
 told, which may be lower, because `after` also passes revisions without events.
 
 1. A stream sends in rounds.  A round brings all watchers that have news to one revision, the feed's cursor at its
    beginning.  So progress can be named between two rounds, however busy the watchers are.
-2. A watcher that is behind, or whose news find no room in its client's share of the server's memory, takes a *step*.
-   That is a task which reads and sends its next events, and may wait.  The stream's other watchers go on meanwhile.
+2. A watcher that is behind, or whose news find no room in its client's share of the server's memory, takes a step in a
+   task, which reads and sends its next events, and may wait. The stream's other watchers go on meanwhile.
 3. No queue grows for a slow client.  A step that has to wait with large news drops them, and reads them again when it
    may send.  If the store's history has moved on by then, the watcher is told "compacted".
 """

@@ -3,8 +3,8 @@
 The server starts it unless HTTP is turned off. The actor of etcd's API (actors/web/etcd/actor.py) is a subclass, with a
 port and a limit of its own. `Connections` enforces the limit:
 
-1. A client can open connections at no cost.  So beyond the limit, a new connection replaces the oldest *silent* one,
-   which has not sent a request yet.
+1. A client can open connections at no cost. So beyond the limit, a new connection replaces the oldest one that has not
+   sent a request yet.
 2. If none is silent, a few more connections are accepted, so that a full server still passes its health checks.  Each
    of them serves one request about the server's health, and answers any other request with a 503.
 3. If those are taken too, a new connection gets a 503 at once, and is closed.

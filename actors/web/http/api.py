@@ -1,8 +1,7 @@
 """The handlers of the HTTP API, one for each path.  app.py routes requests to them, after it has checked the token.
 
-A handler builds a command or a query for the key-value store, or names an operation such as `status`.  It sends that to
-the *gateway*, the actor that takes the requests of all clients and finds the leader for them.  The JSON of the answer
-is the same as that of the command line's `--format json`.
+A handler builds a command or a query for the key-value store, or names an operation such as `status`. It sends that to
+the gateway. The JSON of the answer is the same as that of the command line's `--format json`.
 
 In the gateway's answer, each result of the store is still encoded.  `_decoded` gives an object of `store`, which may be
 a `Failed`, and `_checked` raises in that case.
@@ -10,9 +9,9 @@ a `Failed`, and `_checked` raises in that case.
 A handler refuses a request by raising `ApiError`, which becomes {"error": CODE, "message": TEXT}.  openapi.py says what
 each status means.
 
-`request[CALLER]` is the request's `Caller` (actors/edge/gateway/admission/admission.py).  It knows the token's *grant*,
-which is a role and the prefixes of the keys that it may use.  It also holds the request's reservations in the server's
-memory budget: `body`, `result` for what the store may return, and `answer` for what waits to be sent.
+`request[CALLER]` is the request's `Caller` (actors/edge/gateway/admission/admission.py). It knows the token's grant. It
+also holds the request's reservations in the server's memory budget: `body`, `result` for what the store may return, and
+`answer` for what waits to be sent.
 """
 
 import asyncio

@@ -203,7 +203,7 @@ def _errors_as_json(bound: Address, names: Collection[str], admission: Admission
                     "not_found",
                     "etcd's API is served on a separate port: open that port with `start --etcd HOST:PORT`",
                 )
-            # If the token loses its rights while the handler runs, this block cancels it and raises Denied.
+            # If the token loses its rights while the handler runs, this `with` block cancels it and raises Denied.
             with Caller(admission, request.headers.get("Authorization", ""), request.transport) as caller:
                 request[CALLER] = caller
                 admit(request, caller)

@@ -2,13 +2,13 @@
 
 A queue is a field of an instance of a replicated class. Its ready items are keys under
 `replicated/CLASS/INSTANCE/QUEUE/`, and that prefix names the queue here. An item may also be delayed, claimed or
-failed. The store reports one *group* for each state of each queue, with the number of its items
+failed. The store reports one group for each state of each queue, with the number of its items
 (storage/kv/tables/catalog.py).
 
-A count has to walk over every instance, so it asks the store for one page of groups at a time, which is a *step*. It
-runs in the background, and only when somebody asks for it. A request waits briefly for the count, and then takes the
-latest result, which is a `Census`. Callers with different prefixes or rights see different queues, so each such *scope*
-has a count of its own.
+A count has to walk over every instance, so it asks the store for one page of groups at a time. It runs in the
+background, and only when somebody asks for it. A request waits briefly for the count, and then takes the latest result,
+which is a `Census`. Callers with different prefixes or rights see different queues, so each such `scope` has a count of
+its own.
 
 `JobBacklog`, at the end, runs the counts. The store does not record when an item was added, so `Ages` estimates how
 long the oldest item of a queue has waited.

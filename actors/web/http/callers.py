@@ -10,7 +10,7 @@ says who is let in:
 - With `closes_http`, every request is refused.  That is for a server without tokens inside an application, which an
   attacker might otherwise get to fetch a URL of this port.
 
-The *probes*, /health and /ready, are open in all of these cases, because load balancers have no token.
+The probes /health and /ready are open in all of these cases, because load balancers have no token.
 """
 
 from typing import TYPE_CHECKING, Final

@@ -4,10 +4,10 @@ A server has one `Certificates`, which its ports for HTTP and for etcd's API sha
 which reads the files again if they have changed.  If they cannot be used then, those from before stay in force.  An
 expired certificate does not keep a server from starting, because the cluster would lose a voter over it.
 
-OpenSSL verifies a client's certificate only in a full handshake.  That leaves two gaps, which this file closes for
-tls.py.  `admit` checks a client that resumes a TLS session, and `client_error` checks a connection that stays open
-while its certificate expires or is revoked.  A *CRL* is a list of revoked certificates, and an *anchor* is the public
-key of the trusted CA at which a client's chain ends.
+OpenSSL verifies a client's certificate only in a full handshake. That leaves two gaps, which this file closes for
+tls.py. `admit` checks a client that resumes a TLS session, and `client_error` checks a connection that stays open while
+its certificate expires or is revoked. A *trust anchor* is the public key of the trusted CA at which a client's chain
+ends.
 
 Each load of the files makes new contexts, while an open connection keeps the context of its handshake.  A TLS session
 can only be resumed with the context that made it.

@@ -4,8 +4,7 @@
 those errors would be in no panel and no alert. A server cannot list such series in advance, because it learns of a
 method only from its calls. So a scraper gets 0 as the first sample of a series, and the count with its next scrape.
 
-A *series* is a metric with one set of labels, and a *scraper* is a client that fetches /metrics regularly. The handler
-of that path (api.py) passes its samples through `from_zero`.
+The handler of /metrics (api.py) passes its samples through `from_zero`.
 """
 
 from collections.abc import Hashable

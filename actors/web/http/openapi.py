@@ -1,15 +1,14 @@
 """The HTTP API as an OpenAPI 3.1 document, which is served at /v1/openapi.json.
 
-`SCHEMAS` describes the bodies, `PATHS` the operations, and `DOCUMENT` puts them together.  The small functions only
-build pieces of that JSON.  The pieces are plain dicts, so `schema | {...}` is a copy of a schema with further fields.
-An *operation* is OpenAPI's word for one method of one path.  The schema "Operation" is something else: a step of a
-transaction.
+`SCHEMAS` describes the bodies, `PATHS` the operations, and `DOCUMENT` puts them together. The small functions only
+build pieces of that JSON. The pieces are plain dicts, so `schema | {...}` is a copy of a schema with further fields.
+The schema "Operation" describes a step of a transaction, and not an operation of OpenAPI.
 
 This is more than documentation.  app.py refuses every query parameter that is not listed here, docs/reference/http.md
 is generated from the document, and tests compare the routes and their answers with it.
 
-Operators' reports, such as status and members, get new keys in later releases.  So their schemas are *open*: they list
-the keys that are promised, and allow others.
+Operators' reports, such as status and members, get new keys in later releases. So their schemas are open: they list the
+keys that are promised, and allow others.
 """
 
 from typing import Any, Final
@@ -328,8 +327,8 @@ _ERRORS: Final = {
     507: "Nothing was done, because the store has reached `--quota` or its memory budget.",
 }
 NO_METHOD: Final = (405, "The path does not support this method. The `Allow` header lists the supported methods.")
-"""The response to an unsupported method.  OpenAPI lists responses only under the methods that exist, so the document
-has no place for it.  The manual's table of statuses takes it from here."""
+"""The response to an unsupported method. OpenAPI lists responses only under the methods that exist, so the document has
+no field for it. The manual's table of statuses takes it from here."""
 
 
 def _parameter(name: str, schema: Json, text: str, location: str = "query") -> Json:

@@ -1,7 +1,7 @@
 """Serves the files of the status page (page/) under `/` and `/page/`.
 
-The page shows names, tags, keys and values that others have chosen.  It inserts them as text.  Should it ever fail to,
-the headers here forbid inline scripts, other origins and frames.
+The page shows names, tags, keys and values that others have chosen. It inserts them as text. Should it ever fail to,
+the headers here forbid inline scripts, other origins and iframes.
 """
 
 import re

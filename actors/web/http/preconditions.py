@@ -9,7 +9,7 @@ A transaction needs all of its comparisons to hold, so it cannot say "one of the
 opposite.  For example, `If-Match: "3", "5"` becomes: if the revision is not 3 and not 5, read the key, and otherwise
 write it.
 
-A stale read returns a *weak* tag, such as `W/"3"`.  As the RFC demands, a weak tag counts for If-None-Match, but never
+A stale read returns a weak tag, such as `W/"3"`. As the RFC demands, a weak tag counts for If-None-Match, but never
 satisfies If-Match.
 """
 

@@ -5,10 +5,10 @@ A request names a prefix, whose *depth* is its number of slashes: 1 lists the cl
 fields of an instance, and 4 the rows of a table or the ready items of a queue.  A queue's other items are at depth 6,
 under `replicated/CLASS/INSTANCE/~queue/FIELD/STATE/`.
 
-The handlers send a `Browse` query to this server's own copy of the store.  Its `within` has the prefixes that the
-caller may read, and the store hides all other keys.  The answer is a `Catalog`, which is one page of rows or of
-*groups*.  A group stands for all keys of a class, an instance or a field, and has their number and one of them,
-`first`.  Only /v1/replicated/queues takes its figures from a count in the background instead (backlog.py).
+The handlers send a `Browse` query to this server's own copy of the store. Its `within` has the prefixes that the caller
+may read, and the store hides all other keys. The answer is a `Catalog`, which is one page of rows or of groups. A group
+stands for all keys of a class, an instance or a field, and has their number and one of them, `first`. Only
+/v1/replicated/queues takes its figures from a count in the background instead (backlog.py).
 
 A server does not have the classes' code, so the type of a table's keys is guessed from their spelling
 (storage/kv/messages/row_keys.py).  For example, the stored key `00000000000000000042#a%20b` is shown as `(42, "a b")`.

@@ -4,11 +4,10 @@ A large response is written in parts, as the client takes them, so that the conn
 middleware `send_within_budget` does this for the handlers of /v1/.  If the budget has no room for the answer to a GET,
 it drops the answer, waits for room, and runs the handler again.
 
-The *budget* limits the memory that all clients together may occupy.  A response holds a reservation in it,
-`caller.answer`, until the client has read the response.  A client that stops reading is therefore dropped.  A
-reservation's `take` sets its size if there is room at once, and otherwise returns False, while its `wait` waits for the
-room.  Up to FREE_BYTES need no reservation.  Watches (watch.py) and etcd's API use `ResponseWriter` and `respond`
-directly.
+A response holds a reservation in the clients' memory budget, `caller.answer`, until the client has read the response. A
+client that stops reading is therefore dropped. A reservation's `take` sets its size if there is room at once, and
+otherwise returns False, while its `wait` waits for the room. Up to FREE_BYTES need no reservation. Watches (watch.py)
+and etcd's API use `ResponseWriter` and `respond` directly.
 """
 
 import asyncio

@@ -11,9 +11,9 @@ client why it is refused.
 Here the API gets a connection at once, and hears nothing until the handshake is done.  So its limits and time-outs for
 silent connections hold for handshakes too.  A connection goes through these phases:
 
-1. During the handshake, each arrival of bytes starts a *step* of OpenSSL in a thread.  The socket is not read until
+1. During the handshake, each arrival of bytes starts a step of OpenSSL in a thread. The socket is not read until
    `_stepped` has the result.
-2. After a good handshake, `_is_established` is set.  Records are now decrypted and encrypted on the event loop.
+2. After a good handshake, `_is_established` is set. TLS records are now decrypted and encrypted on the event loop.
 3. After a failed one, `_is_refused` is set instead.  The connection ignores all input until the client closes it, or
    until the API does so because it is silent.
 """
@@ -28,7 +28,7 @@ from actors.web.http.certificates import Admitted, Certificates, reason_of
 from actors.web.http.checks import request_log
 
 _TLS_RECORD_BYTES: Final = 16 << 10
-"""The most plain bytes in one record of TLS."""
+"""The most plain bytes in one TLS record."""
 _REPLY_BYTES_MAX: Final = 2 << 10
 """How many bytes of OpenSSL's own replies may wait for a client that does not read.  That is enough for 75 KeyUpdates,
 the messages with which a client asks for new keys.  Without a limit, such requests could fill the server's memory."""
@@ -110,7 +110,7 @@ class TlsConnection(asyncio.BufferedProtocol, asyncio.Transport):
     def write(self, data: bytes | bytearray | memoryview[Any]) -> None:
         if self._is_established and not self._socket.is_closing():
             plain, tls_records = memoryview(data), []
-            # Each record is taken out before the next is made, because `_outgoing` never shrinks once it has grown.
+            # Each TLS record is taken out before the next is made, because `_outgoing` never shrinks once it has grown.
             for start in range(0, len(plain), _TLS_RECORD_BYTES):
                 self._tls.write(plain[start : start + _TLS_RECORD_BYTES])
                 tls_records.append(self._outgoing.read())
@@ -149,7 +149,7 @@ class TlsConnection(asyncio.BufferedProtocol, asyncio.Transport):
     def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
         self._protocol = cast("asyncio.Protocol", protocol)
 
-    # --- the handshake and the records --------------------------------------------------------------------------------
+    # --- the handshake and the TLS records ----------------------------------------------------------------------------
 
     def _stepped(self, step: asyncio.Future[None]) -> None:
         """Go on after a step of the handshake, which is now complete, needs more bytes, or has failed."""
@@ -209,7 +209,7 @@ class TlsConnection(asyncio.BufferedProtocol, asyncio.Transport):
             self._socket.write_eof()
 
     def _decrypt(self) -> None:
-        """Hand on all whole records, so that none waits here while the socket is silent."""
+        """Hand on all whole TLS records, so that none waits here while the socket is silent."""
         # The connection ends unless OpenSSL asks for more bytes.  An empty read means that the client has closed it.
         tls_records, has_ended = [], True
         try:

@@ -4,9 +4,9 @@ Nothing is verified here, because OpenSSL has accepted the data before. The pack
 OpenSSL. For example, it warns of a CA with the serial number 0, and announces that it will refuse it. With that
 package, an upgrade could lock out clients whose certificates are valid.
 
-certificates.py uses these fields to report expiry, and to check open connections against a *CRL*, which is a list of
-revoked certificates.  Both are encoded in DER, where each *element* is a tag, a length and the content.  The content of
-a sequence is more elements.  PEM is DER in base64, between lines such as `-----BEGIN CERTIFICATE-----`.
+certificates.py uses these fields to report expiry, and to check open connections against a certificate revocation list
+(CRL). Both are encoded in DER, where each element is a tag, a length and the content. The content of a sequence is more
+elements. PEM is DER in base64, between lines such as `-----BEGIN CERTIFICATE-----`.
 
 A certificate or a CRL is a sequence whose first element holds the signed fields.  Brackets mark the optional ones:
 
@@ -84,7 +84,7 @@ def _crl_of(der: bytes) -> Crl:
 
 
 def _pem_blocks(pem: bytes, kind: bytes) -> Iterator[bytes]:
-    """The DER of each block of this kind in a PEM file.  A byte order mark may come before a block."""
+    """The DER of each PEM block of this kind in a file. A byte order mark may come before one."""
     begin = rb"^(?:\xef\xbb\xbf)?-----BEGIN [A-Z0-9 ]*%b-----" % kind
     return map(b64decode, re.findall(begin + rb"(.+?)-----END", pem, re.DOTALL | re.MULTILINE))
 

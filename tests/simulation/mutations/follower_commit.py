@@ -151,4 +151,4 @@ def a_followers_segment_breaks_the_log() -> Patch:
 @MUTATIONS.row(20, story=f"{_SHIPPING}::test_the_tail_for_a_restore_has_what_only_a_follower_has_committed")
 def the_shipped_tail_ignores_announcements() -> Patch:
     """a leader calls its tail whole while a follower has applied more (storms ship nothing)"""
-    return rewritten(Shipping, "cut", "frames=[]", "frames=[], is_behind=False")
+    return rewritten(Shipping, "cut", "change_sets=[]", "change_sets=[], is_behind=False")

@@ -1,16 +1,16 @@
 """Admission of clients at every port: who calls, with which rights, how often, and for how long.
 
-A server has one `Admission`.  HTTP, etcd's JSON and gRPC make a `Caller` for each call and serve the call inside `with
-caller:`.  The caller finds the *grant* of its token, which is a role ("read" or "write") and the prefixes of the keys
-that it may use.  It also holds the call's share of the memory budget until the block ends.
+A server has one `Admission`. HTTP, etcd's JSON and gRPC make a `Caller` for each call and serve the call inside `with
+caller:`. The caller finds the grant of its token. It also holds the call's share of the memory budget until the `with`
+block ends.
 
 A watch may stay open for days, so `require` remembers what a call has relied on.  When the file of tokens changes, each
 open call is judged again.  If it has lost those rights, its task is cancelled, and the `with` block turns the
 cancellation into a refusal.
 
-Quorate's own port needs no `Caller`, because rights never change during a call there.  Its clients have key files, and
-a *limited* key file has a grant too.  That grant comes with each request, together with a proof that the cluster's key
-has issued it.  Removing a key closes its connections (transport/links/acceptor.py).
+Quorate's own port needs no `Caller`, because rights never change during a call there. Its clients have key files, and a
+limited key file has a grant too. That grant comes with each request, together with a proof that the cluster's key has
+issued it. Removing a key closes its connections (transport/links/acceptor.py).
 """
 
 import asyncio
@@ -341,7 +341,8 @@ class Caller:
         return self.error(reason, why)
 
     def __enter__(self) -> Self:
-        """Like `asyncio.timeout`: the block is cancelled when the rights are lost, and then raises the refusal."""
+        """Like `asyncio.timeout`: the `with` block is cancelled when the rights are lost, and then raises the
+        refusal."""
         if self.admission.tokens is not None and (task := asyncio.current_task()):
             self.admission.open_calls[self] = task
         return self
@@ -349,7 +350,8 @@ class Caller:
     def __exit__(self, kind: type[BaseException] | None, error: object, _traceback: object) -> None:
         self.release()
         if self._reservations and isinstance(error, ConnectionError | asyncio.CancelledError):
-            # The traceback's frames would keep the request and the answer in memory, although their room is released.
+            # The traceback's stack frames would keep the request and the answer in memory, although their room is
+            # released.
             error.__traceback__ = None
         task = self.admission.open_calls.pop(self, None)
         is_cancelled = kind is asyncio.CancelledError

@@ -1,17 +1,16 @@
 """Decides how much of a server's memory each client may use.  Nothing here waits, because memory.py adds the waiting.
 
-The memory is divided into *pools*, one for each purpose.  A call *reserves* bytes in a pool for as long as it needs
-them.
+The memory is divided into *pools*, one for each purpose. A call reserves bytes in a pool for as long as it needs them.
 
 1. A reservation is granted whole or not at all, and holds nothing while it waits.  A call that needs several pools
    takes them in the order of `ClientMemoryBudget`'s fields.  So calls never wait for each other in a circle.
 2. A client has a share of each pool.  Its reservations wait in order, and clients are served round-robin.
 3. Small reservations have a share of their own, and the last quarter of the pool.  So one program's watch goes on
    while another reads a long list, even if both count as one client because they share a token or an address.
-4. Each open call or watch also takes a *slot* (`Slots`), and one client cannot take the last slots.
+4. Each open call or watch also takes a slot (`Slots`), and one client cannot take the last slots.
 
-A *holder* is the object that stands for one reservation, and a client may have many.  Each client has two *accounts* in
-a pool: one for its reservations of up to SMALL_BYTES, and one for the larger ones.
+A `holder` stands for one reservation, and a client may have many. Each client has two *accounts* in a pool: one for its
+reservations of up to SMALL_BYTES, and one for the larger ones.
 """
 
 from collections.abc import Hashable
@@ -70,7 +69,7 @@ class MemoryPool[Holder: Hashable]:
         self.waiting.add(account, holder)
 
     def release(self, holder: Holder) -> None:
-        """Take back a holder's bytes, or its place in the queue."""
+        """Take back a holder's bytes, or its request for them."""
         if holder in self._held:
             account, size = self._held.pop(holder)
             self.used -= size

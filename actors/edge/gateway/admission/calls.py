@@ -3,14 +3,13 @@
 Two actors take such requests: the gateway, and Raft for the reads that come by the local socket. Both use the server's
 one `ClientCalls`, so rights, the rate limit, metrics and traces are applied in one place.
 
-A `ClientCall` decodes the request, and puts its commands or queries into *envelopes*: one byte in front that tells the
-state machine what follows (storage/envelope.py). It collects the answers over one or more attempts, and then makes the
-response. For example, three puts of a session are three `parts`, but only one item of `commands`, because they share an
-envelope. Three puts without a session are three of each.
+A `ClientCall` decodes the request, and puts its commands or queries into envelopes (storage/envelope.py). It collects
+the answers over one or more attempts, and then makes the response. For example, three puts of a session are three
+`parts`, but only one item of `commands`, because they share an envelope. Three puts without a session are three of
+each.
 
-An *attempt* is one sending of the commands that have no result yet.  actors/edge/gateway/data/requests.py makes the
-attempts, and sets the fields that say where the present one is.  It gives each command a *key*, which is a number by
-which the answer finds the command again.
+Each attempt sends the commands that have no result yet. actors/edge/gateway/data/requests.py makes the attempts, and
+sets the fields that say where the present one is.
 """
 
 from collections.abc import Callable, Sequence

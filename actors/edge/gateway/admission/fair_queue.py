@@ -1,8 +1,8 @@
 """A queue for each client, served round-robin, so that a client with many requests cannot hold up one with few.
 
-The gateway uses it wherever clients wait: for memory, for time to decode, for long reads and for large writes.  A *key*
-names a client or a connection, and an *item* is what waits.  For example, if client A adds a1 and a2, and then client B
-adds b1, the items are served as a1, b1, a2.
+The gateway uses it wherever clients wait: for memory, for time to decode, for long reads and for large writes. A `key`
+names a client or a connection. For example, if client A adds a1 and a2, and then client B adds b1, the items are served
+as a1, b1, a2.
 """
 
 from collections import OrderedDict
@@ -60,7 +60,7 @@ class FairQueue[Key: Hashable, Item: Hashable](dict[Key, OrderedDict[Item, None]
         for key in keys:
             if is_ready(self.first(key)):
                 item = self.take(key)
-                # The key has more items, so it gets another turn: the loop also visits what is appended.
+                # The key has more items, so it is served again: the loop also visits what is appended.
                 if key in self:
                     keys.append(key)
                 yield item

@@ -5,9 +5,8 @@ lease holds.  So the gateway wraps such a command as `kv.Limited(command, rights
 are the client's name and its prefixes, where the empty prefix allows all keys.  The grant of a new lease is wrapped
 even for a client with all keys, so that the store learns whose lease it is.  Other commands and queries pass unchanged.
 
-A *limited key file* is a client's secret for Quorate's own port that carries a role and prefixes, as a token does for
-HTTP.  When its holder opens a session, a short hash of the client's name is appended to the request, so that the
-session has an owner (storage/sessions.py).
+When the holder of a limited key file opens a session, a short hash of the client's name is appended to the request, so
+that the session has an owner (storage/sessions.py).
 """
 
 from collections.abc import Sequence

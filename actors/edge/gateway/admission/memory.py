@@ -18,7 +18,7 @@ log = logger("quorate.gateway")
 
 
 class MemoryReservation:
-    """One call's bytes in a *pool*, which is one part of the budget, such as that for answers.
+    """One call's bytes in a pool of the budget, such as that for answers.
 
     A `with` block releases them at its end.  `_granted` is created only when the reservation has to wait.
     """

@@ -4,8 +4,8 @@ A request within all limits may still take milliseconds to decode, and a client 
 is measured, and the client's next large request waits for three times as long.  This does not slow ordinary requests
 down, because carrying them out takes longer than that wait.
 
-For example, a request that took 10 ms is *charged* 40 ms from its start, because SHARE_PERCENT is 25.  `DecodeThrottle`
-keeps these accounts, and lets a task wait in `decode`.  The gateway actor cannot wait in a handler, so it queues its
+For example, a request that took 10 ms is charged 40 ms from its start, because SHARE_PERCENT is 25. `DecodeThrottle`
+keeps these accounts, and lets a task wait in `decode`. The gateway actor cannot wait in a handler, so it queues its
 work in `ThrottledWork`.
 """
 

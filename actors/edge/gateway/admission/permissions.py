@@ -91,7 +91,7 @@ def missing_right(role: Role, prefixes: Collection[str], wanted: Role, keys: Ite
             continue
         # As bytes, since that is how the store matches a prefix.
         if not is_utf8(key) or not key_bytes(key).startswith(tuple(map(key_bytes, allowed))):
-            # The message shortens long texts, but only after the place where the key and the prefixes differ.
+            # The message shortens long texts, but only after the position where the key and the prefixes differ.
             limit = SHOWN_CHARS_MAX + max((len(common_prefix([key, prefix])) for prefix in allowed), default=0)
             known = ", ".join(shortened(prefix, limit) for prefix in allowed)
             return f"only allows keys that begin with {known}, not {_refused_keys(key, limit)}"

@@ -1,9 +1,6 @@
 """How many requests the gateway takes, and how long it waits.
 
-The *gateway* is the actor that takes clients' requests, and passes them to this server's Raft or forwards them to the
-leader's gateway.  A request holds *commands*, which write, or *queries*, which read.  A *turn* is one batch of the
-messages in the actor's mailbox.  All actors share one event loop, so the limits for a turn keep the gateway from
-holding up the others.
+All actors share one event loop, so the limits for a turn keep the gateway from holding up the others.
 """
 
 from typing import Final

@@ -1,11 +1,11 @@
 """Counts what is in a large request at Quorate's own port, before anything decodes it.
 
 One byte of MessagePack can be a whole object, so a limit on bytes does not bound the work: a megabyte may be a million
-empty lists.  A command that reached the log would cost every server that work.  So the *values* in it, which are its
-numbers, strings and lists, are counted without being built.
+empty lists. A command that reached the log would cost every server that work. So the numbers, strings and lists in it
+are counted without being built.
 
-The *parts* of a request are its commands or queries, each of which is encoded on its own.  Counting takes time too, so
-`why_too_large` first tries several cheap proofs that the parts are harmless.
+Each command or query of a request, in `parts`, is encoded on its own. Counting takes time too, so `why_too_large` first
+tries several cheap proofs that the parts are harmless.
 """
 
 from typing import Annotated, Final

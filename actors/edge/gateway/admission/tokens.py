@@ -45,7 +45,7 @@ _ADVICE: Final = {
     MSGSPEC_AT_ROLE: ": the role must be read or write",
     MSGSPEC_AT_TOKEN: ": write [[token]] above each token",
 }
-"""What to try for a validation error, by the place in the file that the end of msgspec's message names."""
+"""What to try for a validation error, by the path in the file that the end of msgspec's message names."""
 
 log = logger("quorate.http")
 

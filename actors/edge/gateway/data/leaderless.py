@@ -6,10 +6,6 @@ together share one question to each of the two actors.
 
 It also decides when the gateway refuses watches (`why_no_watches`). A cluster that has been replaced, or that stays
 sealed, sees no more changes, so its watches would stay silent while the data changes in its successor.
-
-A *sealed* cluster accepts no more writes, so that its final backup is complete. A *successor* is a new cluster that has
-restored the backups from the *target*, the folder or bucket of --backup-to. The target's *ownership lease* says which
-of the clusters may serve.
 """
 
 from contextlib import suppress

@@ -3,8 +3,7 @@
 These reads are admitted, counted and traced like any other request (actors/edge/gateway/admission/calls.py). But a read
 is tried only once and has no timer, because its client waits only briefly and then asks the leader.
 
-The local socket connects a server to the clients on its own host. Each read gets a *key*, a number under which Raft
-returns its answer as (key, code, result).
+The local socket connects a server to the clients on its own host.
 """
 
 from typing import TYPE_CHECKING
@@ -41,7 +40,7 @@ class SocketReads:
         else:
             request = msg
         if not is_short_read(request):
-            context.pass_on(GATEWAY, msg, sender)  # There it waits for its turn among the long reads of other clients.
+            context.pass_on(GATEWAY, msg, sender)  # There it queues with the long reads of other clients.
             return None
         # `admit` checks the rights, and `begin` the sizes and the rate.  Each returns a `Response` if it refuses.
         admitted = calls.admit(msg)
@@ -58,8 +57,8 @@ class SocketReads:
 
     def answer(self, answers: list[Answer], applied: int) -> list[Answer]:
         """Send the answers that belong to local reads, and return the others. applied: Raft's last applied index."""
-        # A response has a *watermark*, which is the applied index and the age of the state that has answered. The age
-        # is left out, because it takes a while to work out, and no client asks the local socket for it.
+        # A response's `watermark` leaves out the age of the state, because it takes a while to work out, and no client
+        # asks the local socket for it.
         context, others, watermark = self._context, [], (applied, AGE_UNKNOWN_MS)
         for answer in answers:
             if call := self.open.pop(answer[0], None):

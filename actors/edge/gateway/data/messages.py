@@ -1,9 +1,8 @@
 """Messages to a gateway: from its own server, from other gateways, and from itself.
 
-An answer that comes late or twice must never reach another request, so each command or query has a *key*, which is a
-number.  Keys count up within a gateway, and begin higher after each restart of the actor.  They begin anew when the
-whole server restarts, so a message between gateways also has an `epoch`, which is the boot count of the server that
-asks.
+An answer that comes late or twice must never reach another request, so each command or query has a number, its `key`.
+Keys count up within a gateway, and begin higher after each restart of the actor. They begin anew when the whole server
+restarts, so a message between gateways also has an `epoch`, which is the boot count of the server that asks.
 """
 
 from msgspec import Struct

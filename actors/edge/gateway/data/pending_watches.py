@@ -1,8 +1,8 @@
 """Holds the watches that wait for a change (watches.py), finds those that a change answers, and encodes their answers.
 
-A watch waits on a *span*, which is one key or a range of keys. There may be thousands of watches, so a change must not
-be compared with each. `Spans` finds a single key in a dict, and a range by the prefix that all its keys share. All
-watches on one span then get the same changes, and usually the same bytes (`ChangesFor`).
+A watch waits on a span. There may be thousands of watches, so a change must not be compared with each. `Spans` finds a
+single key in a dict, and a range by the prefix that all its keys share. All watches on one span then get the same
+changes, and usually the same bytes (`ChangesFor`).
 """
 
 from bisect import bisect_left, bisect_right
@@ -43,7 +43,7 @@ class PendingWatch:
     prev_kv: bool = False
     """Whether each of etcd's events also has the key as it was before."""
     is_raw: bool = False
-    """Whether the answer has the store's records as they are, for the feed of etcd's API (actors/web/etcd/feed.py)."""
+    """Whether the answer has the stored values as they are, for the feed of etcd's API (actors/web/etcd/feed.py)."""
     until: int = 0
     """If not 0, it does not wait for new changes, but is answered once the history is searched up to this revision."""
     is_open: bool = True
@@ -59,16 +59,16 @@ class PendingWatch:
 class ChangesFor:
     """The changes in one span, for all watches on it.  revision: no change up to it is missing.
 
-    The changes are in order of revision.  Each has the key's *record*, which is its stored value with its revisions and
-    lease, from `before` and `after` the change.  None means that the key did not exist.
+    The changes are in order of revision. Each has the key's stored value from `before` and `after` the change. None
+    means that the key did not exist.
     """
 
     def __init__(self, changes: Sequence[KeyChange], revision: int) -> None:
         self._changes = changes
         self._revision = revision
         self._encoded: dict[tuple[bool, bool, bool], tuple[int, bytes]] = {}
-        """The last encoded answer, with the position in `_changes` at which it begins.  There is one for each *form*,
-        which is a watch's (is_etcd, prev_kv, is_raw)."""
+        """The last encoded answer, with the position in `_changes` at which it begins. There is one for each
+        combination of a watch's (is_etcd, prev_kv, is_raw)."""
 
     def size(self, average: int) -> int:
         """About how many bytes the changes have.
@@ -98,10 +98,10 @@ class ChangesFor:
 def events_of(changes: Sequence[KeyChange], *, prev_kv: bool) -> Iterator[etcd.Event]:
     """The changes as etcd's watchers see them."""
     # A transaction may change a key twice.  etcd's prev_kv is the key before the revision, in both events.
-    records: dict[tuple[int, bytes], bytes | None] = {}
+    stored_values: dict[tuple[int, bytes], bytes | None] = {}
     for change in changes:
-        record = records.setdefault((change.revision, change.key), change.before) if prev_kv else None
-        before = key_value(change.key, record) if record else None
+        stored = stored_values.setdefault((change.revision, change.key), change.before) if prev_kv else None
+        before = key_value(change.key, stored) if stored else None
         if change.after is None:
             yield etcd.Event(etcd.EventType.DELETE, etcd.KeyValue(change.key, mod_revision=change.revision), before)
         else:

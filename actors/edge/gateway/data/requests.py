@@ -3,10 +3,10 @@
 `GatewayCore` is a pure core. The gateway actor (actors/edge/gateway/actor.py) passes it each event together with the
 time, and calls `flush` at the end of its turn to get the messages that it has to send.
 
-Each command or query travels with a *key*, which is a number by which its answer finds the request again. It has
-nothing to do with the keys of the store. For example, a follower's gateway gets a put, gives it the key 41, and sends
-it to the leader in a `Forward`. The leader's gateway makes a `PeerCall` of that, and proposes the put to Raft under a
-key of its own. When Raft has applied the put, the result goes back under the key 41, and the follower answers.
+Each command or query travels with a number, `key`, by which its answer finds the request again. It has nothing to do
+with the keys of the store. For example, a follower's gateway gets a put, gives it the key 41, and sends it to the
+leader in a `Forward`. The leader's gateway makes a `PeerCall` of that, and proposes the put to Raft under a key of its
+own. When Raft has applied the put, the result goes back under the key 41, and the follower answers.
 
 1. Every request is answered once, at the latest one tick after its deadline.  If thousands reach their deadlines
    together, a turn ends only `ends_per_turn` of them, and other actors have a turn before the next ones.
@@ -17,8 +17,8 @@ key of its own. When Raft has applied the put, the result goes back under the ke
    Otherwise the client is told "outcome_unknown".
 4. Only a few long reads, such as lists, run at a time.  A client with many unread answers gets no large answer, and is
    told to read the others first.
-5. Only a few large writes are under way at a time, and the others queue in the *window* (write_window.py).  A write
-   that is sent again does not queue again.
+5. Only a few large writes are under way at a time, and the others queue in the window (write_window.py). A write that
+   is sent again does not queue again.
 6. Each attempt has new keys for its commands.  So an answer to an earlier attempt finds no request, and is dropped.
 7. A forwarded command of a client's session is answered by the leader, or by this server's Raft if that applies it
    first.  A follower may know that an entry is committed before the leader says so, and then answers one round trip
@@ -26,9 +26,9 @@ key of its own. When Raft has applied the put, the result goes back under the ke
    This saves both servers a message for each command.
 
 A client's request is a `ClientCall` (actors/edge/gateway/admission/calls.py), which collects the answers and makes the
-response. `request` puts it into `_ready`, and `flush` sends it off, which begins an *attempt*. When `results` has an
-answer for each of its commands, `_end_attempt` either answers the client or parks the call in `_waiting` for a retry. A
-*tick* is the gateway's timer, which fires every 50 ms while requests are open.
+response. `request` puts it into `_ready`, and `flush` sends it off, which begins an attempt. When `results` has an
+answer for each of its commands, `_end_attempt` either answers the client or parks the call in `_waiting` for a retry.
+The gateway's timer ticks every 50 ms while requests are open.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -1,8 +1,8 @@
 """Records spans of OpenTelemetry for reads and writes.  A server that traces uses these two subclasses.
 
-A request may hold the calls of several traces, and names a *parent* (a W3C traceparent) for each.  It gets one span for
-each parent, which lasts until its answer.  `TracedCalls` records these spans at the server that the client asks.
-`TracedCore` passes them on as parents when it forwards a request, and records the leader's spans at the other end.
+A request may hold the calls of several traces, and names a W3C traceparent for each. It gets one span for each parent,
+which lasts until its answer. `TracedCalls` records these spans at the server that the client asks. `TracedCore` passes
+them on as parents when it forwards a request, and records the leader's spans at the other end.
 """
 
 from collections.abc import Callable, Hashable, Sequence

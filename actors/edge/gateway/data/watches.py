@@ -12,20 +12,18 @@ watcher, and a watch can go on at any other server.  A watcher that falls behind
 3. A watch that reaches its deadline is answered without changes, and with the revision up to which it missed none.
 4. Thousands of watches may be answered at once.  Their answers leave in portions, and other actors have a turn
    between two of them.
-5. Messages between this core and Raft's actor may get lost.  Raft's actor answers in order, so an answer shows that
-   earlier queries without one are lost, and they are sent again.  If no answer comes for a while, a *probe* is sent to
-   get one, which is a query that costs nothing.  A query that is merely late is not repeated, because Raft's actor may
-   just be busy, and would get even more work.
+5. Messages between this core and Raft's actor may get lost. Raft's actor answers in order, so an answer shows that
+   earlier queries without one are lost, and they are sent again. If no answer comes for a while, a query that costs
+   nothing is sent as a probe. A query that is merely late is not repeated, because Raft's actor may just be busy, and
+   would get even more work.
 6. The history may drop changes before the reader or a shared search has seen them.  Each span then gets a search of
    its own, since the store can tell whether any of them were in that span.
-7. Small answers leave before large ones.  To save memory, only a few different large answers wait at a time.  A further
-   one is dropped, and its watches are *put off*, which means that they search again together when there is room.
+7. Small answers leave before large ones. To save memory, only a few different large answers wait at a time. A further
+   one is dropped, and its watches are *put off*: they search again together when there is room.
 8. A server whose cluster may have a successor refuses all watches.  They would be silent while the data changes there.
 
-`Watches` is a pure core: the gateway actor passes events to it, and sends what `flush` returns. A *span* is the key or
-the range of keys that a watch is about. The *key of a query* is something else: a number by which the answer from
-Raft's actor finds its search. The *feed* (actors/web/etcd/feed.py) is the one client that watches for all of etcd's
-API, and its watches are called *raw*.
+`Watches` is a pure core: the gateway actor passes events to it, and sends what `flush` returns. Only the watches of
+etcd's feed (actors/web/etcd/feed.py) have `is_raw`.
 
 A watch moves through these collections:
 - `_new_keys` or `_new_ranges`, until its search begins;

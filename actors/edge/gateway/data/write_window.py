@@ -3,16 +3,16 @@
 All writes share one log, so a small one waits for all bytes that are ahead of it.  Two megabytes on their way keep the
 servers nearly as busy as twenty, and hold others up far less.  So the rest of a bulk load waits here.
 
-The *window* is the limit on the bytes of large writes that are on their way.
+The window limits the bytes of large writes that are on their way.
 
 1. Small writes go past the window, unless an earlier write of their connection waits.
 2. The queue with the fewest bytes on their way goes next.  So clients share the window by bytes, not by requests.
 3. A write stops counting after `hold_s`, even without an answer.  Otherwise a lost write would block the window until
    its deadline.  This also lets more bytes in when links or disks are slow, which they need to stay busy.
 
-A write is *on its way* from when `take` returns it until `end` is called for its answer.  It waits in its client's
-queue (`_queue_of`), while its order only matters within its connection (`_connection_of`).  These differ because all
-connections of one limited key file are one client.  A sender with a `routing_id` has come by Quorate's own port.
+A write is *on its way* from when `take` returns it until `end` is called for its answer. It waits in its client's queue
+(`_queue_of`), while its order only matters within its connection (`_connection_of`). These differ because all
+connections of one limited key file are one client. A sender with a `routing_id` has come by Quorate's own port.
 """
 
 from collections import Counter
@@ -77,7 +77,7 @@ class WriteWindow:
             yield call
 
     def end(self, call: ClientCall) -> None:
-        """Take back a write's room, or its place in the queue."""
+        """Take back a write's room, or its request for room."""
         if self.is_waiting(call):
             self.queues.remove(_queue_of(call), call)
             self._stop_waiting(call)

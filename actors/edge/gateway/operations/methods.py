@@ -1,6 +1,6 @@
 """Method statistics at a server: who may report and see them, and how they appear in JSON and as metrics.
 
-Programs count the calls of their replicated classes, and send a `MethodReport` to a server now and then. It has a *row*
+Programs count the calls of their replicated classes, and send a `MethodReport` to a server now and then. It has a row
 of figures for each method, whose `names` are the class and the method, and a row for each busy instance. A row's
 `contested` counts the conflicts by table, and its `buckets` count the calls by duration.
 

@@ -615,7 +615,7 @@ class Operations:
         return await self._ask("raft", TransferLeadership(arguments.name), timeout_s)
 
     async def _backup(self, request: BackupRequest, timeout_s: float) -> Any:
-        """Return one page for the command `backup`.  All its pages come from one *read view*, a frozen store."""
+        """Return one page for the command `backup`. All its pages come from one frozen view."""
         page = await self._ask("raft", request, timeout_s)
         if page is None:
             raise OperationError(Code.NOT_FOUND, "this server has no read view of the store for this backup")
@@ -624,8 +624,8 @@ class Operations:
     async def _backup_ship(self, _arguments: NoArguments, timeout_s: float) -> Any:
         """Upload all writes to the backup target now, and tell the command `restore` how complete the target is.
 
-        The answer is None if the cluster does not *ship*, which is to upload its changes between whole backups, or if
-        the actor of the backups does not answer.  Otherwise it has these keys:
+        The answer is None if the cluster does not ship, or if the actor of the backups does not answer. Otherwise it
+        has these keys:
 
         why_not: why the target could not restore all writes, or "" if it could.
         is_coming: the shipped changes have a gap, and no known error keeps the next whole backup from closing it.

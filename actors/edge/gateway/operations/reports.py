@@ -8,11 +8,8 @@ Two arguments recur: `raft` is this server's `RaftStatus`, whose `peers` are the
 `view` is gossip's list of members, in which `local` is this server's id. `why_replaced` says which successor has taken
 over from this cluster, and is otherwise empty.
 
-Most of the file is about `health`. A *check* passes or fails, and decides the probes /health and /ready. An *alarm* or
-a *warning* is only a line of text for the operator.
-
-With --backup-to, the cluster *ships* (uploads) its latest writes to the backup *target*, where the *ownership lease*
-says which cluster may use that target. A *level* is the set of features and formats that a cluster uses.
+Most of the file is about `health`. A check passes or fails, and decides the probes /health and /ready. An alarm or a
+warning is only a line of text for the operator.
 """
 
 import os
@@ -275,7 +272,7 @@ def health_report(
 ) -> Json:
     """The answer to `health`: all checks and their results.
 
-    A server is *healthy* if it works, and its cluster has a leader and a quorum. It is *ready* if it also listens at
+    A server is `healthy` if it works, and its cluster has a leader and a quorum. It is `ready` if it also listens at
     all its ports, is a member, is in the Raft configuration, has applied nearly all committed entries, and does not
     have to wait until it is made a voter.
 

@@ -2,9 +2,6 @@
 
 The gateway is the actor that handles the requests of clients and operators. It gets a `ServerInterface`, whose
 properties lead to the other protocols here. `Node` (actors/server/node.py) implements it, and tests fake it.
-
-An *incarnation* is one run of an actor, from a start to the next restart. A *recovery* turns the surviving servers into
-a working cluster after a majority has been lost. A *successor* is a new cluster that restores this cluster's backups.
 """
 
 from typing import TYPE_CHECKING, Any, Protocol

@@ -1,9 +1,6 @@
 """The answer to `status`. Do not rename its fields, because they are keys of JSON that scripts read.
 
-`status_report` (reports.py) fills in most fields, and operations.py adds those about backups. With --backup-to, a
-cluster *ships* (uploads) its writes to a backup target, whose *ownership lease* says which cluster may use it. A
-*successor* is a new cluster that has restored those backups. A *recovery* makes a working cluster of the servers that
-have survived the loss of a majority. A *founder* is one of the empty servers that create a cluster together.
+`status_report` (reports.py) fills in most fields, and operations.py adds those about backups.
 """
 
 from collections.abc import Mapping

@@ -5,9 +5,8 @@ client's bytes and writes its output. For each new stream of HTTP/2, the connect
 actors/web/etcd/grpc_api.py. That usually starts a task, which reads the request and sends the response through the
 call.
 
-A response is a *block* of headers, then messages, and then a last block with gRPC's status.  It can be held up in two
-ways.  The client's *windows* say how many bytes it will take, for each stream and for the whole connection.  And the
-connection is *paused* while the socket's buffer is full.
+A response is a header block, then messages, and then a last header block with gRPC's status. It can be held up in two
+ways. The client's windows may be used up. And the connection is paused while the socket's buffer is full.
 
 A call ends at its deadline.  A connection has one timer for all its calls, because a timer for each would cost a good
 part of a get.

@@ -1,12 +1,12 @@
 """Decodes and encodes the header blocks of HTTP/2, with the library `hpack` (RFC 7541).
 
-That library takes longer to decode a block than the server takes to answer a get. So the server asks its clients not to
-use HPACK's dynamic table. Without that table, the same bytes mean the same headers on every connection, so a block is
-decoded and checked (RFC 9113, section 8) only once, and then comes from a cache. A client that still has a table is
-decoded block by block.
+That library takes longer to decode a header block than the server takes to answer a get. So the server asks its clients
+not to use HPACK's dynamic table. Without that table, the same bytes mean the same headers on every connection, so a
+header block is decoded and checked (RFC 9113, section 8) only once, and then comes from a cache. A client that still
+has a table is decoded one header block at a time.
 
-A gRPC client sends the same block with every call of a method, except for the value of `grpc-timeout`. So `decode` cuts
-that value out, and caches the rest of the block and the value separately.
+A gRPC client sends the same header block with every call of a method, except for the value of `grpc-timeout`. So
+`decode` cuts that value out, and caches the rest of the header block and the value separately.
 """
 
 import logging
@@ -31,13 +31,13 @@ BAD_TIMEOUT: Final = -1.0
 """Stands for the seconds of a `grpc-timeout` that is malformed."""
 
 _CACHED_BYTES_MAX: Final = 1 << 10
-"""A larger block is not cached, which bounds the memory of the caches."""
+"""A larger header block is not cached, which bounds the memory of the caches."""
 _FIELD_BYTES: Final = 32
 """What HPACK counts for a field besides its name and value."""
 _TIMEOUT: Final = b"grpc-timeout"
 _TIMEOUT_NAME: Final = Encoder().encode([(_TIMEOUT, b"")])[1:-1]
-"""The bytes by which `decode` finds that field in a block: the name's length, and the name in Huffman's code.  The
-slice drops the first byte of the encoded field, and its empty value."""
+"""The bytes by which `decode` finds that field in a header block: the name's length, and the name in Huffman's code.
+The slice drops the first byte of the encoded field, and its empty value."""
 _WITH_NEW_NAME: Final = b"\x00", b"\x10", b"\x40"
 """The bytes with which a field begins whose name is spelled out (RFC 7541, section 6.2)."""
 _TABLE_SIZES: Final = range(0x20, 0x40)
@@ -70,17 +70,20 @@ class HeaderBlock:
 
 
 class HeaderDecoder:
-    """Reads the blocks of one connection.  It has to see all of them, in order."""
+    """Reads the header blocks of one connection.  It has to see all of them, in order."""
 
     def __init__(self) -> None:
         self._decoder = Decoder(HEADER_BYTES_MAX)
         self._has_table = True
-        """Whether the client may still use its dynamic table.  It does until a block sets the table's size to 0."""
+        """Whether the client may still use its dynamic table. It does until a header block sets the table's size to
+        0."""
 
     def decode(self, block: bytes) -> tuple[HeaderBlock, float]:
-        """The block, and the seconds of its `grpc-timeout`: `inf` for none, or BAD_TIMEOUT.  Raises ProtocolError.
+        """The header block, and the seconds of its `grpc-timeout`: `inf` for none, or BAD_TIMEOUT. Raises
+        ProtocolError.
 
-        Do not read `grpc-timeout` from the headers of a call of gRPC, because a cached block has an empty value there.
+        Do not read `grpc-timeout` from the headers of a call of gRPC, because a cached header block has an empty value
+        there.
         """
         try:
             if self._has_table or not 0 < len(block) <= _CACHED_BYTES_MAX or block[0] in _TABLE_SIZES:
@@ -102,7 +105,7 @@ class HeaderDecoder:
 
 
 def header_block(headers: Mapping[str, str]) -> bytes:
-    """A block that uses no dynamic table, and so is valid on every connection."""
+    """A header block that uses no dynamic table, and so is valid on every connection."""
     encoder = Encoder()
     encoder.header_table_size = 0
     return encoder.encode(headers.items(), huffman=False)
@@ -110,16 +113,16 @@ def header_block(headers: Mapping[str, str]) -> bytes:
 
 @lru_cache(maxsize=256)
 def _around_timeout(before: bytes, after: bytes) -> HeaderBlock | None:
-    """Decode a block from its bytes before the name `grpc-timeout`, and those after that field's value.
+    """Decode a header block from its bytes before the name `grpc-timeout`, and those after that field's value.
 
-    Returns None if the block has to be decoded whole.  That is so if it is no call of gRPC, or if the bytes of the name
-    were found inside another field.
+    Returns None if the header block has to be decoded whole. That is so if it is no call of gRPC, or if the bytes of
+    the name were found inside another field.
     """
     # If the name really begins a field, `before` ends with just that field's first byte.
     *fields, begun = _fields(before) if before else [b""]
     if begun not in _WITH_NEW_NAME:
         return None
-    # Put the field back with an empty value, so that the block is the same for every timeout.
+    # Put the field back with an empty value, so that the header block is the same for every timeout.
     block, _ = _without_table(b"".join(fields) + b"\0" + _TIMEOUT_NAME + b"\0" + after)
     return block if block.headers.get(b"content-type", b"").startswith(GRPC_TYPE) else None
 
@@ -141,7 +144,8 @@ def _seconds(timeout: bytes) -> float:
 
 @lru_cache(maxsize=256)
 def _without_table(block: bytes) -> tuple[HeaderBlock, float]:
-    """Decode a block field by field, because most fields are cached even if one, such as `traceparent`, changes."""
+    """Decode a header block field by field, because most fields are cached even if one, such as `traceparent`,
+    changes."""
     fields = [*map(_field, _fields(block))]
     if sum(_FIELD_BYTES + len(name) + len(value) for name, value in fields) > HEADER_BYTES_MAX:
         raise OversizedHeaderListError
@@ -149,7 +153,7 @@ def _without_table(block: bytes) -> tuple[HeaderBlock, float]:
 
 
 def _checked(fields: list[tuple[bytes, bytes]]) -> tuple[HeaderBlock, float]:
-    """The block of these decoded fields with the result of its checks, and the seconds of its timeout."""
+    """The header block of these decoded fields with the result of its checks, and the seconds of its timeout."""
     headers = dict(fields)
     pseudo = [name for name, _ in fields if name[:1] == b":"]
     is_valid = all(map(_is_allowed, fields))
@@ -175,7 +179,7 @@ def _is_allowed(field: tuple[bytes, bytes]) -> bool:
 def _is_target(pseudo: list[bytes], first: Headers) -> bool:
     """Whether the pseudo-headers are those of a request, once each, and are the first fields.
 
-    pseudo: their names, in order.  first: as many fields from the start of the block.
+    pseudo: their names, in order.  first: as many fields from the start of the header block.
     """
     if pseudo != [*first] or not all(first[name] for name in pseudo if name != b":authority"):
         return False
@@ -197,7 +201,7 @@ def _decoded(decoder: Decoder, block: bytes) -> Iterable[tuple[bytes, bytes]]:
 
 
 def _fields(block: bytes) -> Iterator[bytes]:
-    """Cut a block between its fields.  The last one may be incomplete."""
+    """Cut a header block between its fields.  The last one may be incomplete."""
     end = 0
     while end < len(block):
         start, first = end, block[end]

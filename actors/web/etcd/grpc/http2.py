@@ -1,8 +1,7 @@
-"""The server's side of an HTTP/2 connection (RFC 9113).  It is a *pure core*, which has no socket and no clock.
+"""The server's side of an HTTP/2 connection (RFC 9113). It is a pure core.
 
 connection.py passes the client's bytes to `receive`, which returns the streams that have news, and writes what
-`take_output` returns to the socket.  A *stream* is one request with its response.  A *window* is how many bytes of data
-a receiver still allows, for one stream or for the whole connection, which has the id 0.  Push and priorities are not
+`take_output` returns to the socket. The stream id 0 stands for the whole connection. Push and priorities are not
 supported.
 
 1. Every breach of the protocol ends the connection, which the RFC allows for errors of one stream too.  Only a
@@ -11,8 +10,8 @@ supported.
 2. A stream holds at most its window of unread bytes, unless its reader asks for more.  The connection's window is given
    back as bytes arrive, so a stream that is not read never stops the others.
 3. Nothing waits here to be sent: `send_data` takes only what the client's windows allow.
-4. Pings, settings, resets and other frames without a part of a request each spend one *credit*, and the client earns
-   credit with each frame of an answer.  connection.py slows down a client that has none left.
+4. Pings, settings, resets and other frames without a part of a request each spend one credit, and the client earns
+   credit with each frame of an answer. connection.py slows down a client that has none left.
 """
 
 from math import inf
@@ -126,7 +125,7 @@ class Http2:
         """The window that the client's settings give to a new stream."""
         self._credit = CONTROL_FRAMES_MAX
         """The client's credit (rule 4).  It can be negative only during a `receive`."""
-        # A table size of 0 turns off HPACK's dynamic table, so that headers.py can cache the decoded blocks.
+        # A table size of 0 turns off HPACK's dynamic table, so that headers.py can cache the decoded header blocks.
         settings = {
             frames.HEADER_TABLE_SIZE: 0,
             frames.MAX_STREAMS: streams_max,
@@ -275,9 +274,9 @@ class Http2:
         if not flags & END_HEADERS:
             self._continued = flags & END_STREAM, number, [block]
             return
-        # Even the block of a refused stream is decoded, because it may change the decoder's table.
+        # Even the header block of a refused stream is decoded, because it may change the decoder's table.
         head, timeout_s = self._decode(block)
-        # A client's new stream has an odd id above all earlier ones.  Any other block can only be trailers.
+        # A client's new stream has an odd id above all earlier ones.  Any other header block can only be trailers.
         if number <= self._last_seen or not number & 1:
             self._on_trailers(flags, number, head)
             return

@@ -134,7 +134,7 @@ async def test_the_old_store_is_freed_in_steps_before_the_new_one_is_read(monkey
     for number in range(2_000):
         applier.store.apply(put(f"k{number}", b"v"))
     ChangeCapture(float, list).cut(
-        applier.store.keyspace, ChangeBatchRequest(None, frame_bytes=1 << 20, bytes_max=1 << 20)
+        applier.store.keyspace, ChangeBatchRequest(None, set_bytes=1 << 20, bytes_max=1 << 20)
     )
     view = applier.store.keyspace.stored_values.freeze()
     parts = weakref.ref(applier.store.keyspace.stored_values), weakref.ref(applier.store.keyspace.history)

@@ -87,7 +87,10 @@ async def export_of_two_days_ago(target):
 
 
 async def changes_of_three_hours(target):
-    observer, first = Mock(load=AsyncMock(), apply=lambda frame, _: seen.append(frame.revision)), target.last - 10_800
+    observer, first = (
+        Mock(load=AsyncMock(), apply=lambda change_set, _: seen.append(change_set.revision)),
+        target.last - 10_800,
+    )
     seen = []
     await Timeline(target, io.BytesIO, observer, None, 0).run(START + first)
     assert seen == [*range(first + 1, target.last + 1)]

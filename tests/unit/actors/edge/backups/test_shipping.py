@@ -9,8 +9,10 @@ BACKLOG_BYTES = 100_000
 
 def write(core, now, value=b"x", **how):
     after = core.revision or 0
-    frame = ChangeSet(now, after, after + 1, {b"key": value})
-    core.cut(now, ChangeBatch(True, True, "ours", 1, leads=True, at=now, revision=after + 1, frames=[frame], **how))
+    change_set = ChangeSet(now, after, after + 1, {b"key": value})
+    core.cut(
+        now, ChangeBatch(True, True, "ours", 1, leads=True, at=now, revision=after + 1, change_sets=[change_set], **how)
+    )
 
 
 def leader():
@@ -31,7 +33,7 @@ def test_a_copy_in_doubt_ships_nothing_and_a_base_follows_its_repair():
     assert isinstance(core.step(2), ConfirmOwnership)
     core.confirmed()
     segment = core.step(2)
-    assert [frame.kind for frame in segment.change_sets] == ["break"]
+    assert [change_set.kind for change_set in segment.change_sets] == ["break"]
     core.stored(2, segment)
     core.base_uploaded(segment.number)
     assert core.tail(5).unshipped_s == 4
@@ -91,4 +93,4 @@ def test_a_follower_that_has_shipped_ahead_of_its_leader_causes_no_gap():
     assert core.step(1) == FindLogEnd(8)
     core.found(1, ahead)
     write(core, 2)
-    assert [(frame.kind, frame.after) for frame in core.step(2).change_sets] == [("changes", 2)]
+    assert [(change_set.kind, change_set.after) for change_set in core.step(2).change_sets] == [("changes", 2)]

@@ -39,7 +39,10 @@ def test_two_histories_are_never_mixed(fields, outcome):
 
 
 def test_an_uncommitted_restore_needs_a_person():
-    assert next_segment(END, replace(PREVIEW, frames=[ChangeSet(0.0, 10, 14, kind="break")])) == NoSegment.DOES_NOT_FIT
+    assert (
+        next_segment(END, replace(PREVIEW, change_sets=[ChangeSet(0.0, 10, 14, kind="break")]))
+        == NoSegment.DOES_NOT_FIT
+    )
 
 
 @pytest.mark.parametrize(

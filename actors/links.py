@@ -77,7 +77,6 @@ class LinksActor(Actor):
 
     @handles(UseRing)
     def _on_use_ring(self, msg: UseRing, sender: Sender) -> None:
-        """Use the keys of the next stage of a rotation."""
         if self._keyring.ring is not None and self._keyring.ring != self._keyring.applied:
             self.links.use_ring(self._keyring.ring)
             self._keyring.applied = self._keyring.ring
@@ -113,7 +112,6 @@ class LinksActor(Actor):
             scheduler.run()
 
     def _refuse_client(self, header: Header, body: bytes, routing_id: bytes) -> None:
-        """Tell a client at once that the gateway's mailbox is full."""
         try:
             request: Request = decode_body(header.kind, body)
         except WireError:

@@ -390,7 +390,6 @@ class PersistenceActor(Actor):
             if str(error) != self._serf_error:
                 _log.error("%s", error)
             self._serf_error = str(error)
-            # The refused write is kept for the next try, together with those that have come meanwhile.
             self._serf_write = merged(*filter(None, (write, self._serf_write)))
         else:
             if self._serf_error:
@@ -570,7 +569,6 @@ class PersistenceActor(Actor):
         raise error
 
     async def _await_room(self) -> None:
-        """Restart this actor once the disk has room."""
         has_room = False
         while not has_room:
             await asyncio.sleep(ROOM_PERIOD_S)

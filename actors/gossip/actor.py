@@ -371,7 +371,6 @@ class GossipActor(Actor):
             self._carry_out(self._swim.undelivered(self.context.now(), effect.address))
 
     def _adopt(self, adopt: messages.Adopt) -> None:
-        """Record the id of the cluster that has let this server in: in memory, in Raft and in serf.db."""
         cluster_id = adopt.cluster_id
         if self._identity.adopt_cluster(cluster_id):
             self.context.ref("raft").tell(adopt)
@@ -394,7 +393,6 @@ class GossipActor(Actor):
         self._arm()
 
     async def _ask_gate(self, request: messages.MayFound) -> None:
-        """Ask whether the backup target allows founding this cluster, and give the core the answer."""
         try:
             answer = await self.context.ref("mark").ask(request, timeout_s=FOUND_TIMEOUT_S)
         except AskError as error:

@@ -494,7 +494,6 @@ class Bootstrap:
             )
 
     def _answered(self, now: float, status: BootstrapStatus) -> None:
-        """Record which server has answered at a seed."""
         if seed := self._seeds.get(status.asked):
             seed.member_id, seed.answered_at = status.member.id, now
         caller = self._callers.get(status.asked)
@@ -568,7 +567,6 @@ class Bootstrap:
         return members
 
     def _members(self, now: float) -> list[MemberState]:
-        """This server and the founders that have answered at its seeds, ordered by id."""
         ids = {seed.member_id for seed in self._seeds.values() if not self._is_passed(now, seed)}
         others = [status.member for member_id, status in self._heard.items() if member_id in ids]
         return sorted([self._shared.members.own, *others], key=lambda member: member.id)

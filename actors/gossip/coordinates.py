@@ -172,7 +172,6 @@ class Coordinates:
         return Coordinate(vector, error, coordinate.adjustment, height)
 
     def _random_direction(self) -> Vector:
-        """A random direction, to separate two equal coordinates."""
         parts = [self._rng.random() - 0.5 for _ in range(DIMENSIONS)]
         length = sqrt(sum(part * part for part in parts))
         return tuple(part / length for part in parts) if length > _NEAR_S else (1.0, *(0.0,) * (DIMENSIONS - 1))

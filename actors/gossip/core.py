@@ -408,7 +408,6 @@ class Swim:
             if member is not None:
                 self._follow_up(now, member, old_status)
         if self.cluster_id and self._local.state.intent is not Intent.LEFT:
-            # Probing and gossip begin as soon as this server has a cluster. `start` does nothing if they are running.
             self._show_cluster_name(now)
             self._prober.start(now)
             self._gossiper.start(now)

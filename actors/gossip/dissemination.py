@@ -73,7 +73,6 @@ class _BroadcastQueue[T]:
         self._levels.setdefault(sends, {})[key] = item
 
     def _count(self, key: Hashable) -> None:
-        """Count one more transmission of an item, and drop the item if it has been sent often enough."""
         sends = self._sends[key]
         if sends + 1 < self._config.retransmit_limit(self._members.live_count):
             self._put(key, self._levels[sends][key], sends + 1)

@@ -133,7 +133,6 @@ class Joiner:
         target.asked = True
         target.attempts = 0
         if not target.nonce:
-            # The attempt begins at the next tick, whatever pause was left.
             self._deadlines.set(address, now)
 
     def call_back(self, now: float, address: str, member_id: str) -> None:
@@ -161,7 +160,6 @@ class Joiner:
             and self._members.age_s(other.id, now) < self._members.age_s(member.id, now)
         ):
             return  # another member has had the address since
-        # A target that has just become one of the recent failures is tried at once.
         target.member_id = member.id
         was_recent = target.address in self._recent
         self._rank(now, target)

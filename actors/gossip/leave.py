@@ -19,7 +19,6 @@ if TYPE_CHECKING:
     from actors.gossip.messages import LeaveNoticeAck, LeavePhase
     from actors.gossip.state import LocalMember
 
-# In a large cluster, this many random members are told directly, and the rest by gossip.
 TOLD_MAX = 64
 _INTENTS = {"leaving": Intent.LEAVING, "left": Intent.LEFT, "stay": Intent.JOIN}
 """The intent that each phase announces. A server that stays announces a join again, at a later Lamport time."""

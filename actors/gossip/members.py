@@ -177,7 +177,6 @@ class MemberTable:
         self._names[state.name] = holders if state.id in holders else (*holders, state.id)
 
     def _holds_on(self, member_id: str, now: float) -> bool:
-        """Whether a member keeps its rank among those with its name."""
         state = self._states.get(member_id)
         return state is not None and (state.is_live or self.age_s(member_id, now) < FLICKER_S)
 

@@ -95,7 +95,6 @@ class MemberStates:
             self._take(now, known, state, teller, tell=tell)
 
     def _take(self, now: float, known: MemberState, state: MemberState, teller: str, *, tell: bool = True) -> None:
-        """Merge a state about a known member, and act on the result if anything has changed."""
         merged = merge(known, self._weigh(known, state))
         if merged != known:
             self._settle(now, known, merged, teller, tell=tell)

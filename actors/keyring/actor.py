@@ -132,7 +132,6 @@ class KeyringActor(Actor):
         # Any news makes earlier help obsolete, because the member may have failed again or moved.
         if member.id in self._helping:
             self._helping.pop(member.id).cancel()
-        # A rotation is under way, or an earlier one has retired a key.
         is_rotated = ring is not None and (ring.stage is not RotationStage.SETTLED or bool(ring.retired))
         if member.id != self._server_id and member.status == "alive" and is_rotated:
             self._helping[member.id] = self.context.spawn(self._catch_up(member.address), name="catch up")

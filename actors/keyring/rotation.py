@@ -164,7 +164,6 @@ class Rotation:
         return self._end is None
 
     def _off(self) -> tuple[str, ...]:
-        """Members that are down."""
         return tuple(row["name"] for row in self._rows.values() if row["status"] not in _LIVE)
 
     def _taken(self, row: Row) -> int:

@@ -85,7 +85,6 @@ class Loading:
         # `fresh_at` is set once this server has applied everything that a leader has called committed.
         has_caught_up, is_late = state.freshness.fresh_at > -inf, now >= self._patient_until
         if self._last_index <= FRESH_ANCHOR_INDEX:
-            # A new server loads its state from the leader.
             return has_caught_up or (is_late and state.leader is None)
         if applied >= self._last_index:
             return True
@@ -128,7 +127,6 @@ class PendingReads:
             return
         core = self._core
         core.state.now = self._context.now()
-        # A server whose state was found to differ from the other replicas leaves most reads to the leader.
         differs = core.state.self_id in self._comparison.differences
         if linearizable := answer_local(read, core, self._applier, differs=differs):
             self._read_token += 1

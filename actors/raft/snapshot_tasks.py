@@ -553,7 +553,6 @@ class SnapshotMaker:
         self._save(SnapshotSave(index, term, configuration, [], 0, 0, discard_log=False, staged=count, size=size))
 
     def _is_overtaken(self, index: int) -> bool:
-        """Whether a snapshot from the leader, at this index or a later one, has come into force meanwhile."""
         newer = self._core.state.snapshot
         return newer is not None and newer.index >= index
 

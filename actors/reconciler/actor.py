@@ -124,7 +124,6 @@ class Reconciler(Actor):
             await asyncio.sleep(WAITING_PASS_S)
 
     async def _ask_leader(self, address: str) -> None:
-        """Give the leader's configuration and reasons to `Readiness`."""
         reasons = self._reasons
         reconciler = self.context.ref("reconciler", address)
         # A ref to this server has no address. An actor must not ask itself, and already has its reasons.

@@ -126,7 +126,6 @@ class Leaving:
         return view
 
     def _has_removed_us(self, view: RaftView | None) -> bool:
-        """Whether this is the view of a leader whose committed configuration is without this server."""
         # A configuration is in force as soon as it is appended, and may yet be lost. A settled one is committed.
         if view is None or not (view.is_leader and view.is_settled):
             return False

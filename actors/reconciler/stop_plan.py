@@ -116,7 +116,6 @@ class Handover:
             # This server is so new that it has no configuration. If a leader is adding it, it waits in order to leave
             # properly.
             return StopStep("wait" if is_patient and self._may_be_added(now, statuses, stopping) else "stop")
-        # Without a quorum, nothing can be changed.
         if sum(server.voter for server in running) * 2 <= len(voters):
             return StopStep("stop")
         if not staying:

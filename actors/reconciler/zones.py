@@ -1,7 +1,8 @@
 """Groups the servers into zones, because servers with the same tag `zone` may fail together.
 
 The reconciler's plan (plan.py) chooses voters in different zones, and `health` warns about a bad spread. Servers
-without the tag may all be in one place, so they count as one zone. If no server has a tag, there is nothing to spread.
+without the tag may all be in one location, so they count as one zone. If no server has a tag, there is nothing to
+spread.
 
 The tag `node` names the machine on which a container runs. If all servers are in one zone, nodes are used as zones.
 """

@@ -85,7 +85,6 @@ def _own_user() -> PortAccess:
 
 
 def _has_credentials(config: NodeConfig) -> bool:
-    """Whether the settings ask for tokens or client certificates."""
     return config.secure or config.http_tokens is not None or config.tls_client_ca is not None
 
 
@@ -100,7 +99,6 @@ def _opens_apis(config: NodeConfig) -> bool:
 
 
 def _apis(config: NodeConfig) -> list[tuple[str, str]]:
-    """The name and the address of HTTP and of etcd's API, for each of the two that is turned on."""
     apis = (_HTTP, config.http_address), ("etcd's API", config.etcd)
     return [(api, address) for api, address in apis if address]
 
@@ -192,5 +190,4 @@ def warn_of_exposure(config: NodeConfig) -> None:
 
 
 def _whom(address: str) -> str:
-    """Who can reach this address, in words for a warning."""
     return "every user of this machine" if parse_address(address).is_loopback else "anyone on the network"

@@ -210,7 +210,6 @@ class BackupsActor(Actor):
                 with suppress(AskError):
                     there = self.context.ref(self.context.name, leader.address)
                     status = await there.ask(BackupStatusRequest(), timeout_s=ASK_LEADER_EVERY_S)
-                    # The answer is dropped if the leader has changed during the wait.
                     self._status = status if self._leader == leader else self._status
                 self._is_leader_silent = status is None
 

@@ -295,7 +295,6 @@ def _founder_sets(servers: dict[str, RecoveryStatus], evidence: Evidence) -> dic
 
 
 def _listed(server: RecoveryStatus, evidence: Evidence) -> set[str]:
-    """The addresses to which a server's peers lead at present."""
     return {address for peer in server.peer_options for address in evidence.given.get(peer, ())}
 
 

@@ -273,7 +273,6 @@ class Compaction:
         return entries
 
     def _note_parts(self, parts: list[Part]) -> None:
-        """Take a new listing of the log, and forget the contents of parts that have gone or changed."""
         dated = {part.name: part for part in self._parts if part.entry.modified_at}
         self._parts = parts
         # The contents are kept for parts whose size and date are as before. A part without an earlier date is one that

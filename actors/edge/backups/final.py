@@ -193,7 +193,6 @@ class FinalActor(Actor):
                 self._woken.set()
             self._ends_at = min(self._ends_at, self.context.now() + msg.left_s)
             self._wanted_until = self.context.now() + WANTED_S
-            # A request cancels an attempt to lift the seal, and extends an attempt to save.
             self._limit_to(0.0 if self._is_lifting else WANTED_S)
         return self._progress
 
@@ -408,7 +407,6 @@ class FinalActor(Actor):
         return not (await self._applied()).restoring
 
     async def _applied(self) -> RaftStatus:
-        """Raft's status, once the latest configuration is applied."""
         return await self._status_once(lambda raft: raft.applied_index >= raft.configuration_index)
 
     async def _status_once(self, holds: Callable[[RaftStatus], bool]) -> RaftStatus:

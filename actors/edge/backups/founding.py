@@ -202,7 +202,6 @@ async def restore_latest(
                     line += f"; {found.lacks}"
                 status = OwnershipStatus(restored=line, is_whole=not found.lacks)
                 return Restored(status, _takeover(me, found, 0, time_of_day(), {}), {})
-            # `shown` names the backup in messages.
             shown = f"{found.source} at {target}"
             # `is_whole` means that no write is lost. That is certain only if the old cluster has ended in order, and
             # none has served since (`lease.ended`).

@@ -151,7 +151,6 @@ class LeaseReport:
         }
 
     def _note(self, status: OwnershipStatus) -> None:
-        """Make a status the latest, and log those of its lines that are new."""
         if status.error and status.error != self.latest.error:
             _log.warning("%s", status.error)
         if status.warning and status.warning != self.latest.warning:

@@ -631,7 +631,6 @@ class Ownership:
     # --- new servers ---
 
     def _see(self, me: Claimant, reading: LeaseReading) -> bool:
-        """Record a read of the lease in the watch, and return whether the lease has expired."""
         lease, version, asked_at, answered_at = reading
         return self._watch.see(me, lease, version, asked_at.monotonic, answered_at.monotonic)
 

@@ -123,7 +123,6 @@ class OwnershipActor(Actor):
             self.context.spawn(self._follow_members(), name="members")
 
     def _flush(self) -> None:
-        """Send the verdict and save what was seen, if they have changed."""
         if self._core.verdict != self._sent:
             self._sent = self._core.verdict
             for listener in LISTENERS:
@@ -222,7 +221,6 @@ class OwnershipActor(Actor):
 
     @handles(OwnershipStatus)
     def _on_status(self, msg: OwnershipStatus, sender: Sender) -> None:
-        """Take the status that the leader sends unasked."""
         self._core.leader_reported(msg, self._now())
 
     @handles(Succession)
@@ -480,7 +478,6 @@ class OwnershipActor(Actor):
         return Claimant(cluster_id, 0, (), keys, app, retired, is_empty=True, cluster_name=name, peers=self._peers)
 
     def _as_member(self, raft: RaftStatus) -> Claimant:
-        """This server's present cluster, as it claims the lease."""
         return evolve(
             self._as_founder(self._identity.cluster_id),
             term=raft.term,

@@ -472,7 +472,6 @@ class Shipping:
             # is undated, because after a recovery it stands for all that the survivor had not shipped, of any age.
             change_set = ChangeSet(server.at, 0, server.revision, kind="break", is_undated=end.number > 0)
             if end.cluster_id == server.cluster_id:
-                # In this cluster's own log, the gap is dated like the oldest change set that is missing.
                 change_set = self.backlog.gap(server.at, max(end.revision, 0), server.revision)
                 change_set, self._before_gap = replace(change_set, at=max(change_set.at, end.at + GAP_APART_S)), end.at
             index = server.applied_index if server.is_in_term else 0
@@ -551,7 +550,6 @@ class Shipping:
         return min(self.backlog.since, self._broken_at if self._awaits_base else inf)
 
     def _note_shipped(self, now: float, number: int, revision: int, awaits_base: int) -> None:
-        """Take the log's last segment and revision, and drop the change sets that it has."""
         # This comes before the change sets are dropped, because those behind a gap cannot be restored until its base is
         # stored.
         self._broken_at = min(now, self._unshipped_since)

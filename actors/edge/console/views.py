@@ -241,7 +241,6 @@ def _unjoined(status: ServerStatus) -> str:
 
 
 def _turned_away(refusal: Row) -> str:
-    """A server whose attempt to join was refused here."""
     return f"{refusal['name'] or 'a server'} at {refusal['address']}, {refusal['age_s']:g} s ago: {refusal['reason']}"
 
 
@@ -315,7 +314,6 @@ def cell(value: object) -> str:
 
 
 def _transfer(peer: Row) -> str:
-    """How much of a snapshot has arrived."""
     transfer = peer.get("snapshot")
     if transfer is None:
         return ""

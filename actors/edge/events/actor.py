@@ -242,7 +242,6 @@ class EventsActor(Actor):
         return any(handler.wants(kind, name) for handler in self._handlers)
 
     def _run_all(self, kind: str, name: str, job: HandlerInvocation) -> None:
-        """Run a job with every handler that wants events of this kind and name."""
         own = self._blanked | self_environment(self._identity.name, self._identity.address, self._key_file, self._tags)
         for handler in self._handlers:
             if handler.wants(kind, name):

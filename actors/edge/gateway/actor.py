@@ -370,7 +370,6 @@ class Gateway(Actor):
         return is_refused
 
     def _carry_out_watch(self, effect: AnswerClient | Read | AwaitApplied) -> None:
-        """Send an effect of the watches, which is either the answer to a watch or a message to Raft."""
         if isinstance(effect, AnswerClient):
             self._reply_to_read(effect.sender, effect.response)
         elif not self._raft.tell(effect):
@@ -414,7 +413,6 @@ class Gateway(Actor):
         return AuditedChange(request.op, who, sender.actor or "port", host, details)
 
     def _samples(self) -> Samples:
-        """The gateway's own metrics."""
         # etcd's watchers share a few "raw" watches, so the watchers are counted in place of those.
         watches = self._watches.count - self._watches.raw_count + self._admission.etcd_watchers.used
         return gateway_samples(self._core, watches, self._server.link_stats().get("local_requests", 0))

@@ -193,7 +193,6 @@ class ChangeCapture:
             if size > room:
                 yield ChangeSet(at, known, keys.revision, kind="break")
                 return
-            # The change set is full, or has reached the revision at which a recall ends.
             is_complete = size >= set_bytes or 0 < asked.until <= revision
             # A change set must not end in the middle of a large delete. A restore would have to finish that delete, and
             # what is left of it is known exactly only for the present, which the last change set reports.

@@ -159,7 +159,7 @@ def unequal_results(answers: Mapping[str, Digests], index: int) -> Iterator[tupl
     runs = {server: answer.results for server, answer in answers.items()}
     longest = max(runs.values(), key=len)
     # Each run of checksums is compared with the longest. All runs end at `index` but may begin at different entries, so
-    # a place counts entries from the end, like a negative index of a list.
+    # a position counts entries from the end, like a negative index of a list.
     positions = set()
     for run in set(runs.values()):
         if not longest.endswith(run):
@@ -169,4 +169,4 @@ def unequal_results(answers: Mapping[str, Digests], index: int) -> Iterator[tupl
     for position in sorted(positions):
         at = position * CHECKSUM_BYTES
         checksums = {server: run[at:][:CHECKSUM_BYTES] for server, run in runs.items() if len(run) >= -at}
-        yield index + 1 + position, checksums  # Place -1 is the entry at `index`.
+        yield index + 1 + position, checksums  # Position -1 is the entry at `index`.

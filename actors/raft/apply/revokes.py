@@ -69,7 +69,6 @@ class Revokes:
 
 
 def _revoked_in(envelope: bytes) -> Iterator[int]:
-    """The ids of the leases that an envelope revokes, by Quorate's own command or by etcd's."""
     for command in store_commands_in(envelope):
         match command:
             case Revoke(lease) | LeaseRevokeRequest(lease):

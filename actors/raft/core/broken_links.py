@@ -38,7 +38,7 @@ STALL_S: Final = 2
 BROKEN_S: Final = 12.0
 """How long a link counts as broken. A lasting fault ends two more connections in this time."""
 PROBE_BYTES: Final = 10_000
-"""A probe fills even a jumbo frame."""
+"""A probe fills even a jumbo frame of Ethernet."""
 PROBE_EVERY_S: Final = 5.0
 PROBE_AGAIN_S: Final = 0.5
 """If all probes have arrived but found no voter who would be elected, we ask again so soon. Entries that were still

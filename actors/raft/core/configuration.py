@@ -155,7 +155,6 @@ class Configuration(Struct, frozen=True, omit_defaults=True, dict=True):
         return replace(self, servers=checked(new))
 
     def _replaced(self, server: Server) -> list[Server]:
-        """The servers, with this one in place of the one that has its id."""
         return [server if s.id == server.id else s for s in self.servers]
 
     @staticmethod

@@ -178,7 +178,6 @@ class Follower:
         return True
 
     def _new_entries(self, entries: list[Entry]) -> list[Entry]:
-        """The suffix of these entries that starts at the first one that our log lacks."""
         journal = self._state.journal
         for position, entry in enumerate(entries):
             if entry[1] > journal.last_index or not journal.contains(entry):

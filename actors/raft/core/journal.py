@@ -320,7 +320,6 @@ class Journal(EngineJournal):
         self._commit = max(self._commit, snapshot.index)
 
     def _drop_to(self, index: int) -> None:
-        """Drop the entries up to ``index``, which becomes the anchor."""
         term = self.term_at(index)
         if term is None:
             raise AssertionError(f"no entry {index} to compact the log to")

@@ -91,7 +91,6 @@ class Headroom:
 
     @property
     def _spare_bytes(self) -> float:
-        """How much more memory this server can take before it is short."""
         return self.margin - SHORT_SHARE * self._left
 
     @property

@@ -104,7 +104,6 @@ class InstanceSizes:
             worked_s = await run_survey(survey.steps(keys), lambda: self._keyspace() is keys, self._survey_lock)
         finally:
             answer.surveying = None
-        # `run_survey` gives up if the store is replaced meanwhile, or has a damaged page.
         if worked_s is None:
             answer.largest = None
             return

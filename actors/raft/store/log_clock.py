@@ -157,7 +157,6 @@ class LogClock:
         self._since += max(0.0, ended - max(began, self._looked_at))
 
     def _last_ms(self) -> int:
-        """The time of the last entry that has one."""
         journal = self._core.state.journal
         for data, _, _ in reversed(journal.entries(journal.anchor_index + 1, journal.last_index)):
             time_ms = time_of(data)

@@ -88,7 +88,6 @@ class Restoring:
                 # The first byte is the result's kind. The rest says why the step was refused, and is empty otherwise.
                 outcome = result[1:].decode(errors="replace")
                 machine = self._applier.machine
-                # A StagingMachine collects the parts of a backup, and can tell how far it has come.
                 progress = machine.upload_progress() if isinstance(machine, StagingMachine) else None
                 told = {"ok": code == "ok", "reason": code, "outcome": outcome, "progress": to_builtins(progress)}
                 self._reply(self.askers.pop(key), Json(told))

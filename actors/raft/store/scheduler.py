@@ -290,7 +290,6 @@ class BackgroundScheduler:
             self._work, self._commands, self._reads_before = work, 0, self._wall_clock.read_count
 
     def _note_step(self, now: float) -> None:
-        """Make the last entry of the log the step in flight."""
         state, leader = self._core.state, self._core.leader
         self._step_indexes.appendleft(state.journal.last_index)
         leader.step = BackgroundStep(state.journal.last_index, now)

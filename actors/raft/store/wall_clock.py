@@ -70,7 +70,6 @@ class WallClock:
         """When `warning_to_log` checks again."""
         self.read_count = 0
         """How often this leader has given an index to its own or its followers' reads during background work."""
-        # The core calls `read_index` before it gives a read its index.
         core.reads.clock = self
 
     def is_sure(self) -> bool:

@@ -142,7 +142,6 @@ def _member(row: dict[str, Any]) -> m.Member:
 
 
 def _alarms(raft: RaftStatus) -> list[tuple[m.AlarmType, str]]:
-    """The raised alarms, each with its cause."""
     causes = [
         (m.AlarmType.NOSPACE, raft.storage_error),
         (m.AlarmType.NOSPACE, raft.store_full),

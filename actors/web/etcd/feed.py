@@ -229,7 +229,6 @@ class WatchFeed:
             changes += whole
 
     def _rest(self, watcher: EtcdWatcher) -> None:
-        """Make a busy watcher idle."""
         group = watcher.group
         watcher.is_idle = True
         group.busy -= 1
@@ -300,7 +299,6 @@ class WatchFeed:
             self._drop_oldest(next(iter(self._holders)))
 
     def _offer(self, group: _WatcherGroup, news: EventBatch) -> None:
-        """Keep news for a group, and make its idle watchers due."""
         self._make_due(group, news.first, news.last)
         group.news.append(news)
         self._holders[group] = None
@@ -324,7 +322,6 @@ class WatchFeed:
     def _make_due(self, group: _WatcherGroup, first: int, last: int) -> None:
         """Make a group's idle watchers busy, because its span has changed, or may have, from `first` to `last`."""
         for watcher in group.watchers:
-            # A watcher that starts at a later revision stays idle.
             if watcher.is_idle and watcher.after < last:
                 watcher.is_idle = False
                 watcher.after = max(watcher.after, first - 1)

@@ -247,7 +247,6 @@ class GrpcApi:
         requests, encode = self._requests(call, method, caller), self._codecs[method].encode
         async with aclosing(self._services.stream(method, requests, caller)) as responses:
             async for response in responses:
-                # A `Fanout` is several watch responses, which come with their prefixes.
                 if type(response) is Fanout:
                     await caller.send(call, call.send_more(response.as_grpc(encode)))
                 else:

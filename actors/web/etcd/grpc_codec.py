@@ -82,7 +82,6 @@ class Codec:
 
 
 def _as_dict(struct: Struct) -> dict[str, Any]:
-    """A Struct as nested dicts, which protobuf's constructors take for nested messages."""
     values = asdict(struct)
     for name, _, is_list in _nested(type(struct), Struct):
         if value := values[name]:

@@ -137,5 +137,4 @@ class Http2Exchange:
 
 @lru_cache(maxsize=64)
 def _header_block(status: int, *headers: tuple[str, str]) -> bytes:
-    """The encoded headers of a response."""
     return header_block({":status": str(status)} | {name.lower(): value for name, value in headers})

@@ -166,7 +166,6 @@ class LeaseService:
             return await self._store.call(request, caller.lease_rights())
         if request.ID:
             raise EtcdError(*errors.DENIED)
-        # If the random id is taken, try another.
         while True:
             try:
                 return await self._store.call(

@@ -290,7 +290,6 @@ def _departure(contender: _ContenderKey) -> kv.TxnRequest:
 
 
 def _last_read(answer: kv.TxnResponse) -> list[kv.KeyValue]:
-    """The keys that the last operation of a transaction has read."""
     found = answer.responses[-1].response_range
     assert found is not None, "the transaction ends with a read"
     return found.kvs

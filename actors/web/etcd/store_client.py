@@ -23,11 +23,11 @@ from attrs import define, field, frozen
 from msgspec.structs import replace
 
 from actors.edge.gateway.admission.lease_rights import limited
+from actors.web.etcd.errors import TIMED_OUT
 from storage.kv.etcd import etcd_rules as rules
 from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages.etcd_protocol import EtcdError
 from storage.kv.messages.protocol import LIST_BYTES_MAX, NUMBER_MAX, Rights, encode, etcd_result
-from transport.frozen_texts import ETCD_TIMED_OUT
 from transport.limits import COMMAND_BYTES_MAX
 from transport.util.decoding import decoder
 
@@ -47,8 +47,6 @@ _SMALL_VALUE_BYTES: Final = LIST_BYTES_MAX // 64
 
 _RANGE_ATTEMPTS: Final = 4
 """How often a range is begun if its view keeps getting lost."""
-_TIMED_OUT: Final = 14, ETCD_TIMED_OUT
-"""14 is gRPC's UNAVAILABLE."""
 
 _SURELY_COMPACTED: Final = -2
 """A revision that every store refuses as compacted in a transaction (see `_read_past`)."""
@@ -107,7 +105,6 @@ class LongRange:
         return self.head.header
 
     def _head_parts(self) -> Iterator[etcd.RangeResponse]:
-        """The head in parts that are quick to encode."""
         kvs, start, size = self.head.kvs, 0, 0
         for end, kv in enumerate(kvs, 1):
             size += _KEY_BYTES + len(kv.key) + len(kv.value)
@@ -150,7 +147,7 @@ class LongRange:
             return await self._query(query)
         except EtcdError as error:
             # A later page fails if the view is lost.  The error becomes a timeout, after which clients ask again.
-            raise EtcdError(*_TIMED_OUT) from error
+            raise EtcdError(*TIMED_OUT) from error
 
 
 class EtcdStore:
@@ -232,7 +229,7 @@ class EtcdStore:
                 # present can then begin again, at a newer revision.
                 if request.revision > 0 or (error.code, error.message) not in (etcd.COMPACTED, etcd.FUTURE_REVISION):
                     raise
-        raise EtcdError(*_TIMED_OUT)
+        raise EtcdError(*TIMED_OUT)
 
     async def _pages(
         self, request: etcd.RangeRequest, reserving: Reserving | None, used: int
@@ -291,7 +288,7 @@ class EtcdStore:
             except EtcdError as error:
                 # Most errors tell the client that nothing was done, but earlier steps may have deleted keys.  So the
                 # client gets a timeout, which means that the outcome is unknown.
-                raise EtcdError(*_TIMED_OUT) from error
+                raise EtcdError(*TIMED_OUT) from error
             step.response.deleted += earlier.deleted
             step.response.prev_kvs = earlier.prev_kvs + step.response.prev_kvs
         return step.response

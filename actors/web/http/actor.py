@@ -239,7 +239,6 @@ class HttpActor(Actor):
         return self._runner.server()
 
     def _acceptor(self) -> Callable[[], asyncio.BaseProtocol]:
-        """The protocol factory for accepted sockets."""
         if (tls := self._tls) is None:
             return self._connections
         from actors.web.http.tls import TlsConnection

@@ -260,7 +260,6 @@ class HttpApi:
             _checked(then)  # This raises the store's refusal.
 
     async def _watched(self, request: web.Request, query: bytes, wait_s: float) -> store.KvResult:
-        """Ask the gateway for changes, and wait up to `wait_s` for the first."""
         answer = await self._ask(request, WATCH, query, timeout_s=wait_s)
         return _decoded(answer)
 
@@ -531,7 +530,6 @@ def _checked(result: bytes, **more: Any) -> Any:
 
 
 def _failure(failed: store.Failed, **more: Any) -> ApiError:
-    """The error for a request that the store has refused."""
     if failed.is_denied:
         return ApiError(403, "forbidden", failed.message)
     if failed.is_over_quota:

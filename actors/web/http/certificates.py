@@ -147,7 +147,6 @@ class Certificates:
         return "certificate has expired" if datetime.now(UTC) > client.expires else ""
 
     def _is_present(self, context: ssl.SSLContext) -> bool:
-        """Whether a context comes from the latest load of the files."""
         return context is self.context or context is self.http2_context
 
     def reload(self) -> None:
@@ -195,7 +194,7 @@ class Certificates:
 
 
 def reason_of(error: BaseException) -> str:
-    """What OpenSSL or the system says, without numbers and places in their source."""
+    """What OpenSSL or the system says, without numbers and locations in their source."""
     if isinstance(error, ssl.SSLError):
         reason = getattr(error, "verify_message", None) or error.reason or "PEM_LIB"
         return "it is truncated or damaged" if reason == "PEM_LIB" else reason.lower().replace("_", " ")
@@ -295,7 +294,6 @@ def _can_shake_hands(context: ssl.SSLContext) -> bool:
 
 
 def _verified_chain(tls: ssl.SSLObject) -> list[Certificate]:
-    """The client's chain, from its own certificate to the trusted CA."""
     return [*map(certificate_of, tls.get_verified_chain())]
 
 

@@ -58,7 +58,6 @@ class FirstSamples:
 
 
 def _zero(value: Any) -> Any:
-    """A counter or a histogram of the same shape, with nothing counted."""
     if isinstance(value, int | float):
         return 0
     return {"buckets": [[bound, 0] for bound, _ in value["buckets"]], "count": 0, "sum_s": 0}

@@ -49,7 +49,6 @@ def _object(required: Json, optional: Json | None = None, *, is_open: bool = Fal
 
 
 def _all(schema: Json, *names: str) -> Json:
-    """Properties with these names, which all have the same schema."""
     return dict.fromkeys(names, schema)
 
 

@@ -199,18 +199,15 @@ def _start(request: web.Request) -> str:
 
 
 def _around(page: Catalog) -> Json:
-    """The fields that every page has: where the pages before and after it start, and the store's revision."""
     return {"previous": page.previous or None, "next": page.next or None, "revision": page.revision}
 
 
 def _names(key: str) -> Json:
-    """The names in a queue's prefix, or in the key of a ready item."""
     _, class_name, instance, field_name, _ = key.split("/", 4)
     return {"class": unquote(class_name), "instance": unquote(instance), "name": field_name}
 
 
 def _queue(request: web.Request, queue: QueueCounts, oldest_s: float) -> Json:
-    """A queue as JSON, with the prefix and the number of its items in each state."""
     report = _names(queue.prefix) | {"prefix": queue.prefix}
     states: Json = {}
     for state in QUEUE_STATES:

@@ -90,7 +90,6 @@ def _pem_blocks(pem: bytes, kind: bytes) -> Iterator[bytes]:
 
 
 def _signed_fields(der: bytes, version_tag: int) -> list[_Element]:
-    """The fields that the signature covers, without the optional version."""
     whole, *_ = _elements(der)
     signed, *_ = _elements(whole.content)
     first, *others = _elements(signed.content)

@@ -169,7 +169,6 @@ class Admission:
         return ""
 
     def _review(self) -> None:
-        """The tokens have changed: end the open calls that have lost their rights."""
         for caller, task in self.open_calls.items():
             # A second cancellation would interrupt a call that is leaving the queue of a lock.
             if not task.cancelling() and caller.has_lost_rights():

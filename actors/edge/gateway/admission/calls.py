@@ -488,7 +488,6 @@ class ClientCalls:
         except UNDECODABLE as error:
             self.stats.refused += 1
             return refusal(request.id, Code.BAD_REQUEST, f"cannot decode the {request.op} request: {error}")
-        # An empty batch is answered at once, with an empty list.
         if not call.commands:
             return call.response((0, 0))
         rate = self.rate

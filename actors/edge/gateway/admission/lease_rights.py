@@ -78,7 +78,6 @@ def limited(request: Any, rights: Rights) -> Any:
         return request
     if kind in _QUERIES:
         return kv.LimitedQuery(request, rights)
-    # `leased_keys` finds the keys that a write attaches to a lease.
     if kind in _RENEW_OR_REVOKE or leased_keys(request):
         return kv.Limited(request, rights)
     return request

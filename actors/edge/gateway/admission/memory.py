@@ -71,7 +71,6 @@ class MemoryReservation:
             await self.wait(size)
 
     def _wake(self) -> None:
-        """Wake the reservations for which the pool has room now."""
         if self._pool.waiting:
             for reservation in self._pool.grant():
                 reservation._granted.set()

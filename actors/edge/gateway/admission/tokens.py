@@ -173,7 +173,6 @@ def read_grants(path: Path) -> list[TokenGrant]:
 
 
 def _with_plain_roles(tables: dict[str, Any]) -> dict[str, Any]:
-    """The tables, with roles in lowercase."""
     entries = tables.get("token")
     for entry in entries if isinstance(entries, list) else ():
         if isinstance(entry, dict) and isinstance(entry.get("role"), str):

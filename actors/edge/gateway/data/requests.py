@@ -419,7 +419,6 @@ class GatewayCore:
         return effects
 
     def _sent_calls(self) -> Iterator[ClientCall]:
-        """The clients' requests that have an attempt under way, in this server's Raft or at the leader."""
         return (call for call in self.open if isinstance(call, ClientCall) and call.phase is not Phase.WAITING)
 
     # --- sending ----------------------------------------------------------------------------------------------------
@@ -521,7 +520,6 @@ class GatewayCore:
         self._waiting[call] = None
 
     def _resume(self) -> None:
-        """Have the next flush send all requests that wait for a retry."""
         self._ready.extend(self._waiting)
         self._waiting.clear()
 
@@ -576,7 +574,6 @@ class GatewayCore:
     # --- limits -----------------------------------------------------------------------------------------------------
 
     def _admit(self, call: ClientCall | PeerCall) -> bool:
-        """Take a request, if there is room for it."""
         client = call.sender.client
         if not self._pending.take(client, self._limits.pending_max, call.count):
             return False

@@ -394,7 +394,6 @@ class Watches:
 
     @property
     def _is_one_due(self) -> bool:
-        """Whether the earliest deadline had passed at the last tick."""
         return bool(self._deadlines) and self._deadlines[0][0] <= self._ticked
 
     def _note_deadline(self, pending: PendingWatch, deadline: float) -> None:
@@ -420,7 +419,6 @@ class Watches:
     # --- searches -----------------------------------------------------------------------------------------------------
 
     def _search_soon(self, pending: PendingWatch) -> None:
-        """Queue a watch for `_begin_searches`."""
         # The feed's watch without `until` is nearly up to date, and is about all keys.  In the shared search it would
         # have to wait for watches from long ago, and would widen their search to all keys.
         if is_one_key(pending.span) or (pending.is_raw and not pending.until):
@@ -545,7 +543,6 @@ class Watches:
 
 
 def _around(watches: list[PendingWatch]) -> Span:
-    """The smallest span that contains the spans of all these watches."""
     return min(watch.span[0] for watch in watches), max(watch.span[1] for watch in watches)
 
 

@@ -62,7 +62,7 @@ def json_line(record: logging.LogRecord) -> str:
 
 
 class LevelOverride(logging.Handler):
-    """Lowers the level of a logger, but keeps the extra records from the handlers of its ancestors.
+    """Lowers the level of a logger, but keeps the extra log records from the handlers of its ancestors.
 
     A logger has only one override, which all servers of the process share through `level_override`.
     """
@@ -96,9 +96,9 @@ class LevelOverride(logging.Handler):
         self._set()
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Stand in for the propagation, which is off: pass on the records that would exist without the override."""
+        """Stand in for the propagation, which is off: pass on the log records that would exist without the override."""
         parent = self._logger.parent
-        # The audit logger has a level of its own, so its records do not depend on this logger's.
+        # The audit logger has a level of its own, so its log records do not depend on this logger's.
         is_wanted = record.levelno >= self._own_level or record.name.startswith(AUDIT)
         if is_wanted and parent is not None and self._before is not None and self._before[1]:
             if parent.hasHandlers():

@@ -414,7 +414,6 @@ class Operations:
         return [*restore, *raft.progress, *self._server.survivor.countdown.shown]
 
     async def _releases(self, _arguments: NoArguments, timeout_s: float) -> Any:
-        """Ask every living server for its `status`, which all releases answer."""
         raft, view = await self._raft(), await self._gossip()
         statuses = {view.local: await self._server_status()}
         for _, answer in await self._ask_others(view, "status", timeout_s):
@@ -459,7 +458,6 @@ class Operations:
         return [(names[server], why) for server, why in missing.items()]
 
     async def _methods(self, arguments: ReaderArguments, timeout_s: float) -> Any:
-        """Add up the method statistics of all servers."""
         total = MethodTable()
         total.add(self._core.calls.methods.rows.values())
 
@@ -473,7 +471,6 @@ class Operations:
         return MethodReport(visible_rows(self._core.calls.methods, arguments.prefixes))
 
     async def _busiest(self, arguments: ReaderArguments, timeout_s: float) -> Any:
-        """Add up the calls to each instance that any server knows."""
         total = InstanceTable(most=4 * INSTANCES_MAX)  # Each server may know other instances.
         total.add(await self._busiest_local(arguments, timeout_s))
 

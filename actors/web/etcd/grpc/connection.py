@@ -367,7 +367,6 @@ class GrpcConnection(asyncio.BufferedProtocol):
         self._expiry = self.loop.call_at(when, self._expire) if when < inf else None
 
     def _expire(self) -> None:
-        """End the calls whose deadline has passed, and set the timer for the next one."""
         now = self.loop.time()
         for stream in [stream for stream in self.h2.streams.values() if stream.deadline <= now]:
             call = self.calls.get(stream.id) or GrpcCall(self, stream)  # one without a task has sent nothing

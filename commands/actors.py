@@ -1,8 +1,8 @@
 """The command `actors`: look at the actors of a running server, and restart one.
 
-An *incarnation* is one run of an actor, and its number rises with each restart. `remote_command` adds the options for
-reaching a server, and passes the command a `Remote`. That asks the server for an operation, and shows the answer as
-JSON or as the text that a view makes of it.
+An actor's `incarnation` rises with each restart. `remote_command` adds the options for reaching a server, and passes
+the command a `Remote`. That asks the server for an operation, and shows the answer as JSON or as the text that a view
+makes of it.
 """
 
 import click

@@ -3,8 +3,7 @@
 This file only tells which of the three it was given, and prints the result. The checks are in
 storage/disk/data_check.py, storage/backup/file_format.py and storage/backup/inspection.py.
 
-A *target* is the folder or bucket of --backup-to. It holds whole backups, the *segments* of the log of changes, and the
-ownership lease. The lease names the latest backup and the last segment, which is the only way to notice that those are
+A target's ownership lease names the latest backup and the last segment, which is the only way to notice that those are
 missing.
 
 Damage gives the exit code 1, as any QuorateError does. Whatever prevents the check is raised as `CannotCheckError`, so

@@ -1,8 +1,8 @@
 """The command `cluster`: a whole cluster on this machine, for trying things out and for tests.
 
-The cluster's folder has a *record* of its settings and its servers, and their data and logs. `LocalCluster`
-(local_cluster.py) keeps that record, and starts and signals the processes. A command that starts or signals servers
-holds the folder's lock (`locked`), and the others only `read` the record. A server's `state` is that of its process:
+The cluster's folder has a manifest of its settings and its servers, and their data and logs. `LocalCluster`
+(local_cluster.py) keeps that manifest, and starts and signals the processes. A command that starts or signals servers
+holds the folder's lock (`locked`), and the others only `read` the manifest. A server's `state` is that of its process:
 "running", "paused" or "stopped".
 
 After the commands, this file has the table of `status`, and the wait with which `up` ends. `partition` and `heal` need
@@ -97,7 +97,7 @@ def up(count: int | None, folder: Path, timeout: float, form: str, key: Path | N
     run after the command has exited. Run the command again to restart servers that were killed, or give a larger COUNT
     to add servers. Options that you leave out keep the values that they had before.
     """
-    # `chosen` has the options that the record remembers. One that was left out is None, and keeps its earlier value.
+    # `chosen` has the options that the manifest remembers. One that was left out is None, and keeps its earlier value.
     given = {name: value for name, value in chosen.items() if value is not None}
     if key is not None:
         given["key"] = str(key.resolve())
@@ -346,7 +346,7 @@ def _status(local: LocalCluster, reader: StatusReader, server: LocalServer) -> M
     status = reader.read(server)
     error = reader.errors.get(server.name)
     if isinstance(error, TurnedAway):
-        # The cluster's record has the key of the last 'up'; after a rotation the servers have another one.
+        # The cluster's manifest has the key of the last 'up'; after a rotation the servers have another one.
         again = f"'cluster down', then 'cluster up {len(local.servers)} --key FILE' with the servers' key"
         raise TurnedAway(f"{server.name}: {error}; try {again}")
     return status

@@ -4,7 +4,7 @@ They follow Serf's commands of the same names. The messages travel by gossip and
 quorum.
 
 A query goes through one server. "query.send" starts it, and its answer (`asked`) has the query's id, its timeout, and
-the members that are `expected` to reply. "query.follow" then streams the *replies*, which have three types:
+the members that are `expected` to reply. "query.follow" then streams three types of reply:
 
 - "ack" says that a member has received the query.
 - "answer" has the response of a member's event handler, or an `error`.

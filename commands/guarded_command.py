@@ -1,7 +1,7 @@
 """Starts and ends the command of `lock` or `elect`, by way of its guardian.  Windows cannot import this module.
 
-The *guardian* is a small process (lock_guardian.py) that runs the command, and ends it with all its descendants when it
-gets SIGTERM or when `lock` dies. `run_guarded` is cancelled when the lock is lost, and then sends that SIGTERM.
+A small process (lock_guardian.py) runs the command, and ends it with all its descendants when it gets SIGTERM or when
+`lock` dies. `run_guarded` is cancelled when the lock is lost, and then sends that SIGTERM.
 """
 
 import asyncio

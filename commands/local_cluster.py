@@ -1,7 +1,7 @@
 """The servers of a local cluster: which there are, and starting, signalling and stopping their processes.
 
-A folder keeps the data and logs of the servers, and the cluster's *record*, which is a file with its settings and the
-ids of its processes. The servers outlive the command that starts them, so later commands find them through the record.
+A folder keeps the data and logs of the servers, and a manifest with the cluster's settings and the ids of its
+processes. The servers outlive the command that starts them, so later commands find them through the manifest.
 
 Server N, counted from 0, uses the base port plus 10·N. HTTP has the port after that, the console the next three, and
 etcd's API the one after those. So server 0 has the base port itself, and commands find it without --address.
@@ -122,7 +122,7 @@ class LocalCluster:
         """In order; none before the first `up`."""
 
     def read(self) -> LocalCluster:
-        """Read the record.  Raises LocalClusterError if the folder has none."""
+        """Read the manifest. Raises LocalClusterError if the folder has none."""
         if not (self.folder / _MANIFEST).is_file():
             raise LocalClusterError(
                 f"there is no local cluster in {self.folder}. Start a cluster with '{PROGRAM} cluster up', or name the "

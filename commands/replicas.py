@@ -3,12 +3,11 @@
 Replicas should never differ, so this is for the day when a bug or a damaged disk has made them.
 
 `diff` lists each server's own copy with stale reads, and merges the lists by key. Programs may write meanwhile, so it
-reads a key that differs again before it reports that key (`_look_again`). A server is *behind* if its own status says
-that it has not caught up with the log. The writes that such a server has yet to apply do not count as differences.
+reads a key that differs again before it reports that key (`_look_again`). If a server's own status says that it is
+behind the log, the writes that it has yet to apply do not count as differences.
 
-`keep` ends a *dispute*, in which the servers know that their stores differ, but cannot decide which is right. Only the
-leader can end it, and only in favour of its own store. So `keep` first makes the chosen server the leader. The servers
-that differ are then *resynced*, which means that a snapshot of the leader replaces their store.
+`keep` ends a dispute about which store is right. Only the leader can end it, and only in favour of its own store. So
+`keep` first makes the chosen server the leader. Its snapshot then replaces the stores that differ.
 """
 
 import heapq

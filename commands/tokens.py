@@ -1,7 +1,7 @@
 """The command `tokens`: make bearer tokens for HTTP, and add them to the file for `start --http-tokens`.
 
-That file is TOML, with a table `[[token]]` for each token. Servers read each table as a *grant*, which has the token's
-name, hash, role and prefixes. We only append text, so that the file's comments and layout stay as they are.
+That file is TOML, with a table `[[token]]` for each token. Servers read each table as a token's name, hash, role and
+prefixes. We only append text, so that the file's comments and layout stay as they are.
 """
 
 import json

@@ -10,9 +10,7 @@
 - chunk_stream.py: the chunks of a snapshot
 - errors.py: the errors of files and snapshots
 
-In the key-value store, a *stored value* is a key's value with its revisions, lease and deadline. The stored values and
-each index are sorted maps, which consist of *segments*. A segment has *hot* pairs in a dict, and its other pairs in
-compressed *pages*. A key is *stale* in a page if it has been overwritten or deleted since. Small indexes that are not
-in use are *closed*, and share one map. An *envelope* is the first byte of a command or a result, which says what kind
-it is.
+Commands, queries and results travel in an *envelope*, whose first byte says what follows (envelope.py). A snapshot is a
+series of *chunks* of limited size. The store's snapshots and the backup files consist of *sections*, each of which is
+MessagePack with its length in front.
 """

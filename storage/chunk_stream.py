@@ -1,9 +1,8 @@
 """Writes and reads a stream of bytes that is stored in the chunks of a snapshot.
 
-A snapshot is a series of *chunks* of limited size. Its writers and readers think in *pieces* of any length instead,
-such as a header or a key, and a piece may go on in the next chunk. `chunks_of` packs pieces into chunks, and adds a
-CRC-32 of all their bytes. `ChunkStream` reads them back. The stream does not record where a piece ends, so the reader
-has to know each length.
+The writers and readers of a snapshot think in *pieces* of any length instead of chunks, such as a header or a key, and
+a piece may go on in the next chunk. `chunks_of` packs pieces into chunks, and adds a CRC-32 of all their bytes.
+`ChunkStream` reads them back. The stream does not record where a piece ends, so the reader has to know each length.
 
 Several streams may follow each other in one snapshot, and each begins with a new chunk.
 """

@@ -7,8 +7,8 @@ The text of an error depends on the versions of Python and msgspec, so it may di
 checks leave it out. There are two kinds of error. `Failed` is a result of the key-value store, whose code and revision
 are still compared. `Failure` is what a client's session records if the state machine has raised an exception.
 
-The first byte of a result is its *envelope*. RAW has the result of one command, SESSION has the *outcomes* of a
-session's commands, and MALFORMED has the text of an error about a command that could not be read.
+In a result's envelope, RAW has the result of one command, SESSION has the outcomes of a session's commands, and
+MALFORMED has the text of an error about a command that could not be read.
 """
 
 from array import array

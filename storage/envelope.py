@@ -56,7 +56,7 @@ def unwrap_queries(envelope: bytes) -> list[bytes]:
 
 
 def is_long_read(envelope: bytes) -> bool:
-    """Whether an envelope has a *long* query, which asks for so many keys that it may be answered after others.
+    """Whether an envelope has a query that asks for so many keys that it may be answered after others.
 
     A watch is never long.
     """

@@ -3,9 +3,9 @@
 Sessions are replicated state around any state machine (Raft thesis, section 6.3). They follow from the log alone, by no
 clock, and are in the snapshot.
 
-A client gives each command a *sequence*: 1, 2, 3 and so on. Suppose that it sends command 7, and the leader dies after
+A client gives each command a `sequence`: 1, 2, 3 and so on. Suppose that it sends command 7, and the leader dies after
 applying it. The client sends 7 again, and the session answers with the result that it has remembered. When the client
-later says that it has all answers below 8, it has *acknowledged* them, and the session forgets them.
+later says that it has all answers below 8, the session forgets those as acknowledged.
 
 1. A sequence that was applied is answered with the result that it had then, until the client has acknowledged it.
 2. A sequence that the client has acknowledged is never applied, even if it was not before.
@@ -18,16 +18,16 @@ later says that it has all answers below 8, it has *acknowledged* them, and the 
    server. An error of this host, such as MemoryError, is raised to the caller instead, and so is any exception of the
    built-in store or of the sessions. The state may then be half changed, and must not be used any more.
 
-An *outcome* is a command's result or its `Failure`. A *limited key file* is a client's key with restricted rights, and
-the ids of its sessions begin with its *owner tag*. A variable called `name` is a session's id.
+An `outcome` is a command's result or its `Failure`. The ids of a limited key file's sessions begin with its owner tag.
+A variable called `name` is a session's id.
 
 Most sessions belong to clients that have gone, but a server cannot tell those from idle clients. So it keeps older
 sessions packed as bytes, which take a third of the memory. Packing changes no answer and no snapshot.
 
 `SessionMachine` also stands between the server and the state machine in other respects. It passes on the clocks and the
 level, answers batches of queries, and tells the key-value store of a recovery. Commands and queries reach it in an
-*envelope*, whose first byte says what follows: SESSION for a session's commands, OPEN for a new session, RAW for one
-command or query, and MANY for several queries.
+envelope: SESSION for a session's commands, OPEN for a new session, RAW for one command or query, and MANY for several
+queries.
 """
 
 from collections import OrderedDict, defaultdict, deque
@@ -84,8 +84,8 @@ from transport.util.decoding import UNDECODABLE, Decode, decoder
 # --- the sessions in a snapshot ---------------------------------------------------------------------------------------
 #
 # Layout: magic, the last session's number and the log's time; for each session, the least recently used first, its
-# length and its record; a length of 0; a CRC-32 of all before it. The application's own snapshot begins with the next
-# chunk. From level 8 on, a session with large results has several records in a row.
+# length and its `SavedSession`; a length of 0; a CRC-32 of all before it. The application's own snapshot begins with
+# the next chunk. From level 8 on, a session with large results has several of those in a row.
 
 SavedSession = tuple[bytes, int, dict[int, bytes | Failure]]
 """A session's id, its first unacknowledged sequence (`below`), and its outcomes by their sequence."""
@@ -116,7 +116,7 @@ def _pieces(last_number: int, time_ms: int, saved_sessions: Iterable[SavedSessio
 
 
 def _split_sessions(saved_sessions: Iterable[SavedSession]) -> Iterator[SavedSession]:
-    """Split the record of a session with large results, so that it is never copied as a whole."""
+    """Split a session with large results, so that it is never copied as a whole."""
     for name, below, outcomes in saved_sessions:
         some: dict[int, bytes | Failure] = {}
         size = 0
@@ -148,7 +148,7 @@ def read_sessions[Gathered](
 
 
 def _whole_sessions(stream: ChunkStream) -> Iterator[SavedSession]:
-    """One record for each session. The records that `_split_sessions` has split are joined again."""
+    """One item for each session. Those that `_split_sessions` has split are joined again."""
     whole: SavedSession | None = None
     while True:
         (length,) = _NUMBER.unpack(stream.take(_NUMBER.size))

@@ -16,4 +16,16 @@
 - system/: all that differs between Linux, macOS and Windows
 - version.py: the version of Quorate
 - telemetry/, util/: logs, traces and helpers for all packages, of which this is the lowest
+
+A *link* is an outgoing connection to a server, and a *frame* is one encoded message on a link or in a mailbox. An *ask*
+is a message that expects a reply, and a *tell* is one that does not.
+
+Urgent frames have a *lane* of their own, so that they do not wait behind others. A mailbox has two queues for that. A
+server has two links to each peer: an urgent one for heartbeats, votes and gossip, and a bulk one for entries and
+snapshots. A link's *window* limits the frames that the peer has not acknowledged.
+
+A ZeroMQ socket's *monitor* is a second socket, on which ZeroMQ reports the events of its connections. A *routing id* is
+ZeroMQ's name for a client's connection. The *local socket* is a server's Unix socket for clients on its host. A
+server's *ring* is the cluster keys that it uses and accepts while one replaces another. A limited client's *grant*
+names its rights.
 """

@@ -7,15 +7,14 @@ interface.
 A floating address, such as keepalived's, comes and goes beside the host's own address.  Such hosts usually set
 `ip_nonlocal_bind`, which lets a socket bind any address, so a successful bind does not show what the host has.
 
-`address_changes` checks every second whether the host still has the *present* address, which is the one that the server
-uses now. `_Moves` looks for a better address in three ways:
+`address_changes` checks every second whether the host still has the address that the server uses now. `_Moves` looks
+for a better address in three ways:
 - `first_route`: the server started before its network, and the route to its peers starts at another address.
 - `way_back`: an address that the server has used earlier has returned.
 - `replacement`: the present address has been gone for `GONE_S`, or an earlier move may have been a wrong choice.
 
 In this file, a variable named `host` is an IP address without a port, and "" means that none was found.
-`source_towards(peer)` is the address from which the kernel would send to that peer, and such an address is *routed*. An
-address *is here* if this machine has it now.
+`source_towards(peer)` is the address from which the kernel would send to that peer, and such an address is *routed*.
 """
 
 import asyncio

@@ -4,8 +4,8 @@ ZeroMQ could look a name up itself, but it would try only the first of the name'
 an IP address that answers, and gives ZeroMQ only that. `probe_soon` and `servers_of` offer the probe and the lookup to
 other code.
 
-A *probe* is a plain TCP connect to all addresses of a name at once (transport/host_names.py). It blocks, so it runs on
-a thread. `original` returns the standard library's function even if gevent has patched it, so that thread is real.
+To choose, we connect to all addresses of a name at once (transport/host_names.py). That blocks, so it runs on a thread.
+`original` returns the standard library's function even if gevent has patched it, so that thread is real.
 """
 
 import asyncio

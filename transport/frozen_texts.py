@@ -4,7 +4,7 @@ Programs normally tell errors apart by a code. A text belongs here only if a cod
 
 - the previous release sends it or looks for it, and a new field or code would not reach that release;
 - it is part of a command's result. Servers of different releases must compute the same result, so it is frozen for each
-  *level*, which is the set of features and formats that a cluster uses (storage/levels.py);
+  level (storage/levels.py);
 - it comes from another program, which offers no code.
 
 A heading "since" names the first release that needs its texts. All later releases need them too. If you add something

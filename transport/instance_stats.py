@@ -3,8 +3,7 @@
 There can be any number of instances, so a table keeps only those that take the most time. It follows the Space-Saving
 algorithm, but evicts half of its rows at once, so that few calls have to sort the table.
 
-An instance is named by the *prefix* of its keys, such as "replicated/desk/main/". A *lost commit* is a commit that had
-a conflict, so that its method ran again.
+An instance is named by the prefix of its keys, such as "replicated/desk/main/".
 """
 
 import re

@@ -1,9 +1,6 @@
 """The largest command, and the limits of the links: everything that could grow or wait has one, with its unit.
 
-A *link* is an outgoing connection to another server, and a *frame* is one message on it. There are two links to each
-peer, its *lanes*: an urgent one for heartbeats, votes and gossip, and a bulk one for entries and snapshots. A link's
-*window* bounds the frames that the peer has not acknowledged. A *caller* is a client or server that connects to this
-server. CURVE is ZeroMQ's encryption.
+A caller can be a client or a server. CURVE is ZeroMQ's encryption.
 """
 
 from typing import Final

@@ -1,8 +1,7 @@
 """A mailbox: where frames for one actor wait until the runtime hands them over.
 
-A *frame* is an encoded message. A mailbox has two queues, its *lanes*, and the control lane is read before the data
-lane. Each lane is a pair of ZeroMQ's inproc sockets. A mailbox is used only from the event loop's thread, and never
-waits.
+A mailbox's control lane is read before the data lane. Each lane is a pair of ZeroMQ's inproc sockets. A mailbox is used
+only from the event loop's thread, and never waits.
 
 The runtime owns the mailbox, so that it survives a restart of its actor. The actor could not make a new one without
 losing messages, because inproc does not reconnect after a re-bind, and a cancelled `recv` loses its message. The

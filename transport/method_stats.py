@@ -3,8 +3,8 @@
 Every figure is a sum, and durations are counted in buckets. So the figures of any number of processes can be added, and
 still give a percentile.
 
-A *lost commit* is a commit that had a conflict, so that its method ran again. The table in which the conflict arose is
-*contested*. Calls are also counted by instance (instance_stats.py).
+A *lost commit* is a commit that had a conflict, so that its method ran again. It counts for the table in which the
+conflict arose. Calls are also counted by instance (instance_stats.py).
 """
 
 from bisect import bisect_left

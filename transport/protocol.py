@@ -2,7 +2,7 @@
 
 A request gets one response. Both travel in ordinary frames (transport/wire.py); the `id` is the client's own and comes
 back unchanged. Payloads are MessagePack, so that a server can hand a request on to the leader without knowing what it
-asks for. operations.py lists the operations. The *gateway* is the actor of a server that receives the requests.
+asks for. operations.py lists the operations. A server's gateway actor receives the requests.
 """
 
 from collections.abc import Sequence
@@ -151,10 +151,10 @@ def decode_payload(payload: bytes) -> Any:
 # --- sessions ---------------------------------------------------------------------------------------------------------
 #
 # A session lets a client resend a command without having it applied twice (Raft thesis, section 6.3). The client gives
-# each command a number, its *sequence*, and the replicated state remembers the results under the session's id.
-# The cluster takes the id from a count that never goes back, so no late copy of an old message can reopen an expired
-# session. The id also has a random number from the client. So after a cluster was founded anew, a client of the old one
-# cannot hit somebody else's session.
+# each command a number (`sequence`), and the replicated state remembers the results under the session's id. The cluster
+# takes the id from a count that never goes back, so no late copy of an old message can reopen an expired session. The
+# id also has a random number from the client. So after a cluster was founded anew, a client of the old one cannot hit
+# somebody else's session.
 
 SESSION_OPEN: Final = "session.open"
 """Payload: NONCE_BYTES random bytes. Answer: the session's id. Asked twice, it opens two, which does no harm."""
@@ -279,7 +279,7 @@ def age_s(age_ms: int) -> float | None:
 #
 # A leader may answer a lone linearizable read only after a round trip to a majority. In an attested read the client
 # asks the leader and enough followers at the same time, and that round trip is saved. Each of them gives its
-# *attestation*. Why that is as good (compare the thesis, section 6.4):
+# attestation. Why that is as good (compare the thesis, section 6.4):
 #
 # 1. The leader's attestation holds its term and the voters of its latest configuration, and comes with the answer from
 #    what it had committed, all at a moment after the read began. A follower's attestation holds its term, at such a

@@ -10,8 +10,7 @@ first frame of a connection says who made it. In a server's own mailboxes frames
 3. The first element of a header is the protocol version, in every version there will ever be. That tells a frame of
    another version from garbage.
 
-A frame's *origin* says who made it, and a *session* is one connection between two servers. An *ask* is a message that
-expects a reply, and a *tell* is one that does not.
+A frame's `origin` says who made it, and its `session` names one connection between two servers.
 
 A server sends its origin with the first frame of a connection, and again when it finds its cluster. So a later ping has
 58 bytes instead of 108. ZeroMQ may reconnect unnoticed: then the receiver drops the frame and asks for the origin.
@@ -246,7 +245,7 @@ class ErrorReply(Struct, frozen=True):
 
 
 class OutgoingMessage(Struct, frozen=True, gc=False):
-    """A message to be sent, without its place in a session yet. The fields are those of a Header."""
+    """A message to be sent, without its position in a session yet. The fields are those of a Header."""
 
     to: str
     kind: str

@@ -1,7 +1,7 @@
 """The option --backup-key of `backup`, `restore`, `check` and `export`.
 
 `with_key` wraps a folder or a bucket, so that its files are encrypted and decrypted on their way. `decrypted` opens a
-single file. If you give a key, a *plain* (unencrypted) file is suspect, because anyone could have written it.
+single file. If you give a key, an unencrypted file is suspect, because anyone could have written it.
 
 An encrypted file begins with the fingerprint of its key. When a key is replaced, the target keeps the old one in a form
 that only the new one opens, so the latest key is enough for older backups too.

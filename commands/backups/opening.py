@@ -1,7 +1,6 @@
 """Opens the backup that a command's FILE, folder or URL means.
 
-- A folder or a bucket is a *target*. It holds whole backups and a log of the changes since, from which `state_at` finds
-  or rebuilds the wanted state.
+- A folder or a bucket is a target, from which `state_at` finds or rebuilds the wanted state.
 - A URL that ends in .backup is one file in a bucket, which is downloaded.
 - Anything else is a local file, or - for stdin.
 

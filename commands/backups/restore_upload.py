@@ -1,14 +1,13 @@
 """The connection over which `restore` sends a backup, and saves the cluster's state before and after.
 
-An *atomic* restore goes through Raft's log as an *upload*, which the servers collect beside their state until one entry
-commits it. The caller opens `uploading`, and within it calls `send_parts`, `build_indexes` and `commit`. Every step may
-be sent twice without harm, so the command goes on at another server when one fails. A restore in *batches* uses
-ordinary writes instead, and needs only the shipping below.
+In an atomic restore, the servers collect the upload beside their state until one entry commits it. The caller opens
+`uploading`, and within it calls `send_parts`, `build_indexes` and `commit`. Every step may be sent twice without harm,
+so the command goes on at another server when one fails. A restore in batches uses ordinary writes instead, and needs
+only the shipping below.
 
-A cluster with --backup-to *ships* (uploads) its writes to a log at its backup target. `ClusterConnection` has it do so
-around a restore. Shipping before lets the user undo the restore, and we print the command for that. Shipping afterwards
-saves the restored state. An atomic restore leaves a gap in the target's log, so its result is safe only when the
-servers have made a new whole backup, a *base*.
+`ClusterConnection` has a cluster with --backup-to ship its writes around a restore. Shipping before lets the user undo
+the restore, and we print the command for that. Shipping afterwards saves the restored state. An atomic restore leaves a
+gap in the target's log, so its result is safe only when the servers have made a new base.
 """
 
 import shlex
@@ -117,7 +116,7 @@ class ClusterConnection:
 
     @contextmanager
     def uploading(self, begin: BeginUpload, **details: object) -> Iterator[None]:
-        """Begin an upload, and abort it if the block fails. `details` go into the server's audit log."""
+        """Begin an upload, and abort it if the `with` block fails. `details` go into the server's audit log."""
         self._send(begin)
         self.server.audit("restore", "begun", **details)
         try:

@@ -1,7 +1,7 @@
 """The option `--instance CLASS/NAME`, and the errors about an instance that a backup lacks or has only in part.
 
-An instance's *prefix* is the start of all its keys, such as `replicated/desk/acme/`. The two names in it are
-percent-encoded, whereas the option takes them as they are. So `desk/a/b` means the prefix `replicated/desk/a%2Fb/`.
+An instance's keys begin with a prefix such as `replicated/desk/acme/`. The two names in it are percent-encoded, whereas
+the option takes them as they are. So `desk/a/b` means the prefix `replicated/desk/a%2Fb/`.
 """
 
 import shlex

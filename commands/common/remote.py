@@ -100,7 +100,7 @@ class Remote(Struct, frozen=True):
 
     @contextmanager
     def audited(self, op: str, **details: object) -> Iterator[None]:
-        """Have the server audit the outcome of a block."""
+        """Have the server audit the outcome of a `with` block."""
         stage = "failed"
         try:
             yield

@@ -40,8 +40,8 @@ class BulkLoad:
 
     def add(self, commit: TimedCommit) -> bool:
         """Make the writes of a commit. Returns False, with nothing written, if another writer has come."""
-        # Each condition is a range with the number of rows that it must have. The servers check a *scan* for any change
-        # since `revision`, but a *count* only for its number. A commit may scan at most ROWS_READ_MAX rows, so beyond
+        # Each condition is a range with the number of rows that it must have. The servers check `scans` for any change
+        # since `revision`, but `counts` only for that number. A commit may scan at most ROWS_READ_MAX rows, so beyond
         # that we count the loaded rows, and scan only the empty part of the table that is still ahead.
         start, end = self._table
         loaded = start, end, self._rows

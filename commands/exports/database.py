@@ -4,12 +4,11 @@ The table `users` of the class `site` becomes the SQL table `site_users`. It has
 one column for each field of its records. The plain fields of the class share the table `site`, with a row for each
 instance, and all other keys go into `_keys`.
 
-We cannot know the columns in advance, because old rows may have other fields than the class's *shape*, which is the
-stored description of its types. So a first pass over the rows, the *survey*, finds the tables, columns and types, and a
-second one fills them. Both passes get their SQL rows from `Database._sql_rows`. Where plain SQL would answer
-differently than the application, as for numbers that have to stay text, the export warns of that *pitfall*.
+We cannot know the columns in advance, because old rows may have other fields than the class's shape. So a first pass
+over the rows finds the tables, columns and types, and a second one fills them. Both passes get their SQL rows from
+`Database._sql_rows`. The export warns of each pitfall, such as numbers that have to stay text.
 
-A *cell* is the value of one column in one row. Our own columns begin with an underscore, and exist only where needed:
+Our own columns begin with an underscore, and exist only where needed:
 
 - `_key1`, `_key2`, …: the parts of a key that is a tuple, which is stored with "#" between them;
 - `_state`: the state of a job, and `_expires`: a row's deadline;
@@ -18,9 +17,9 @@ A *cell* is the value of one column in one row. Our own columns begin with an un
 - `_offsets`: the original offsets of the times that were converted to UTC.
 
 The table `_names` maps the SQL names back to the stored ones, and `_durations` has the seconds of the durations that
-stay text. A `Converter` (sql_values.py) rewrites each value before it is split into cells. It records pitfalls by their
-*steps*, which are the names and positions that lead to a part of a value, with None for "each item". For example,
-("orders", None, "price") is the price of each item in the field `orders`.
+stay text. A `Converter` (sql_values.py) rewrites each value before it is split into cells. It records pitfalls by the
+names and positions (`steps`) that lead to a part of a value, with None for "each item". For example, ("orders", None,
+"price") is the price of each item in the field `orders`.
 
 A `KeyPath` is a store's key taken apart. It has the class's `name`, the `instance`, the `field` and the `row`, which is
 None for a plain field. Its `state` is set for a job that is not ready, as in "delayed", and for a job's error.
@@ -304,7 +303,7 @@ class _Table:
             database.execute("INSERT OR IGNORE INTO _durations VALUES (?, ?)", self.notes.durations.popitem())
 
     def warnings(self) -> list[str]:
-        """A line for each place where plain SQL would not answer as the application does."""
+        """A line for each pitfall."""
         found = {(*self._locate(steps), pitfall) for steps, pitfall in self.notes.pitfalls}
         # A key column has both types if some of its ints are too wide, and so stay text.
         found |= {(column, (), "number") for column in ("_key", *_KEY_COLUMNS) if self._types.get(column) == {int, str}}
@@ -406,7 +405,7 @@ class Database:
             yield from table.warnings()
         unknown: dict[str, list[str]] = {}
         for name, field, _ in (place for place, converter in self._converters.items() if not converter):
-            # The first place for a class's shapes is outside of its prefix, where a limited key file may not read.
+            # The first key for a class's shapes is outside of its prefix, where a limited key file may not read.
             is_visible = shape_keys(f"{ROOT}{name}/")[0].startswith(readable)
             why = "no shape is stored for them" if is_visible else "your key file may not read the shape of their class"
             unknown.setdefault(why, []).append(f"{unquote(name)}.{field}")

@@ -9,8 +9,8 @@ of the span and all changes after it, and keep each key's last value in a tempor
 - `unseen` has the keys that the log deletes without ever having shown a value, for a warning.
 
 A `Timeline` reads the target, and calls two methods of `_LastDeletions`. `load` gets a whole state, at the start and
-after each gap in the log. `apply` gets each *change set*, which holds the net changes of one upload to the log. A key
-that was created and deleted within one change set therefore never shows a value.
+after each gap in the log. `apply` gets each change set. That holds only net changes, so a key that was created and
+deleted within it never shows a value.
 """
 
 import asyncio

@@ -1,7 +1,4 @@
-"""The requests that an import sends to the cluster. If a server fails, they go on at another one.
-
-A row is a key with its value. A *deadline* is the time at which a key expires, in milliseconds since 1970, or 0.
-"""
+"""The requests that an import sends to the cluster. If a server fails, they go on at another one."""
 
 import time
 from collections.abc import Iterable, Iterator

@@ -1,8 +1,6 @@
 """Exports and imports jobs that have a key, so that each key still has at most one waiting job.
 
-An application can give a job a key, so that a newer job with that key replaces a waiting one. The job's name in the
-store then has a *tag*, which is `.key=` and a digest of the key. The key's *locator* is a row that says where its
-waiting job and its claimed job are (storage/kv/messages/job_keys.py). For the queue `outbox`, the stored keys are:
+For the queue `outbox`, the keys of such jobs and of their locator are (storage/kv/messages/job_keys.py):
 
     …/outbox/PLACE.key=DIGEST                          a job that waits, and is ready
     …/~queue/outbox/delayed/TOKEN/PLACE.key=DIGEST     a job that waits for its time

@@ -1,9 +1,9 @@
 """Has Pydantic check the types that only it can read, such as `HttpUrl`. A shape has just the name of such a type.
 
 `model_type` looks the name up in Pydantic, and returns a function that checks a value. The name alone proves nothing,
-because a program may have added a validator or have its own class of that name. So it also returns the type's *notes*,
-which are digests of how Pydantic validates it. shape_reader.py refuses a value only if the class has stored the same
-digests, and otherwise just warns.
+because a program may have added a validator or have its own class of that name. So it also returns digests of how
+Pydantic validates the type (`notes`). shape_reader.py refuses a value only if the class has stored the same digests,
+and otherwise just warns.
 """
 
 import ipaddress

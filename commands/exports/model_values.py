@@ -2,7 +2,7 @@
 
 Pydantic converts many values, and which ones depends on its version and on the model's config. So a check here fails
 only if no model could take the value. For example, "5" may be an `int`, but "19,90" is never a `Decimal`. A check gets
-the value as a *tree*, which is decoded JSON, and raises ValueError with the reason if it fails.
+the value as a tree, and raises ValueError with the reason if it fails.
 
 The two `check_own_…` functions are stricter. They take only what a model itself would write, for the strict reader of
 shape_reader.py. In all functions, `limits` has a field's constraints as texts, such as {"ge": "0"}.

@@ -4,7 +4,7 @@ Pydantic uses Rust's engine unless a model asks for Python's. Python's `re` cann
 it reads some patterns differently, and because it can take years for one text. So if Pydantic is not installed, or if
 the shape does not name the engine, this file matches the syntax that both engines read alike, in linear time.
 
-It does that by following all ways through the pattern at once. A *state* is the set of the rests of the pattern that
+It does that by following all ways through the pattern at once. Its state is the set of the rests of the pattern that
 may come next. For `ab?c` after the text "a", it has the rests `bc` and `c`. Each character turns one state into the
 next, and the text matches if the last state has the empty rest.
 """

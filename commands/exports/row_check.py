@@ -4,11 +4,11 @@ The latest shape is not enough. An export has rows that earlier releases wrote, 
 which stores no new shape. So `FieldCheck.misfit` has three answers:
 
 - The row fits the latest shape exactly.
-- It does not, but there is a *doubt*: the class may convert it, or another release can read it. That is a warning.
+- It does not, but the class may convert it, or another release can read it. That is a warning.
 - No release could read it. An import refuses such a row.
 
-A `ShapeReader` (shape_reader.py) reads a row by one shape. The *coercions* are the class's notes on where it accepts
-more than its shape says. This file also repairs the Decimals that an edit has written without quotes.
+A `ShapeReader` (shape_reader.py) reads a row by one shape. This file also repairs the Decimals that an edit has written
+without quotes.
 """
 
 import re

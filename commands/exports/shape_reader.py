@@ -4,9 +4,8 @@ A `ShapeReader` translates the shape of one field into a type of msgspec, and de
 costs one pass in C, and its error is the one that the class would give. Where msgspec has no type for a rule,
 `_checked` makes a class that stands for a checking function.
 
-A class may accept more than its shape says, and has stored *notes* about that (quorate/replicated/schema/coercions.py).
-Each note is about a *place*, which is KEY for a table's keys, ROW for the whole value, or the stored name of a record's
-field at any depth. A place with KEYS appended means the keys of the dicts there. The notes are:
+A class may accept more than its shape says, and has stored notes about that (quorate/replicated/schema/coercions.py).
+The notes are:
 
 - CONVERTED: the program's own code sees the value first, so it may accept anything. A note that begins with SCHEMA
   comes with it, and is a digest of how the value is validated.

@@ -1,7 +1,7 @@
 """Copies the keys with some prefixes from a running cluster into a temporary backup, all at one revision.
 
 An export reads that copy, and not the cluster. So the read can begin again at another server, and a slow reader of the
-export's pipe does not outlast the *view*, which is the frozen state that a server keeps for a short time.
+export's pipe does not outlast the view, which a server keeps only for a short time.
 
 With a key file for all keys we read a view as `backup` does (`_pages_of_view`). A limited key file may not do that, so
 it reads ranges through etcd's API (`_pages_of_ranges`). `SourceCluster` tries the next server when a copy raises a

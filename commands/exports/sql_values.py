@@ -2,11 +2,11 @@
 
 In a column of its own, a duration becomes its seconds, and a time with an offset becomes the same time in UTC. Only the
 stored shape tells a Decimal or a time from a text that looks like one, so a `Converter` follows the shape. It makes an
-inner converter for each part of a *holder*, which is a record or a collection.
+inner converter for each part of a record or a collection (`holders`).
 
-What SQL would still misjudge is noted as a *pitfall*, of which the export warns: a field that is "absent" and has no
-known default, a "number" that stays text, and a "time" or a "duration" that does not sort as text. All rows are
-converted twice, first in the *survey* that finds the columns (database.py), and then to be written.
+These pitfalls remain: a field that is "absent" and has no known default, a "number" that stays text, and a "time" or a
+"duration" that does not sort as text. All rows are converted twice, first to find the columns (database.py), and then
+to be written.
 """
 
 import re

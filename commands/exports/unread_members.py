@@ -4,8 +4,8 @@ Somebody edits an export, and writes `"emial": "a@b.org"`. That row is readable,
 default of `email` without any error. An import warns of each such member. It refuses the row if the member resembles a
 field that the row lacks, and nothing in the class could read it.
 
-A tree of `_Node`s mirrors the types of the field, and is walked beside each row. The *coercions* are the class's notes
-about *places*, which are ROW for the whole value, or the stored name of a record's field. These notes matter here:
+A tree of `_Node`s mirrors the types of the field, and is walked beside each row. These notes in `coercions` matter
+here:
 
 - CONVERTED: a validator sees the value first, and may read any member. LAX: Pydantic reads the value.
 - EXTRA_ALLOWED, EXTRA_UNREAD: whether a model reads members that are not its fields. Older releases noted neither.

@@ -1,4 +1,4 @@
-"""The steps of a *move*, which copies a running etcd into Quorate, or back, with its revisions and leases.
+"""The steps of `move`, which copies a running etcd into Quorate, or back, with its revisions and leases.
 
 1. Read the source, and check that it fits and that the target is another cluster, and empty.
 2. Copy in rounds: grant new leases, write the keys that have changed, revoke the leases that have ended.

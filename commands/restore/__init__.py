@@ -8,5 +8,5 @@
 These files share some terms. A backup's `head` has its revision, its time and its cluster's id. Its `app` names a
 program's state machine, and is empty for a backup of keys. A `ClusterConnection` (commands/backups/restore_upload.py)
 puts a question to one server after another, and `ask(..., 0)` tries each only once. An `ExportRow` is a key with its
-value and its *deadline*, which is when it expires or becomes due, in milliseconds since 1970, or 0 for none.
+value and its deadline, in milliseconds since 1970, or 0 for none.
 """

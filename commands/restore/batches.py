@@ -1,25 +1,23 @@
 """`restore` by ordinary writes, which is not atomic.
 
-This is the fallback for a key file that is limited to some prefixes, and for a *program's own store*, which is a
-subclass of the key-value store and may refuse etcd's commands. `_restore` has these steps:
+This is the fallback for a key file that is limited to some prefixes, and for a program's subclass of the key-value
+store, which may refuse etcd's commands. `_restore` has these steps:
 
 1. Raise the store's revision, so that the restored keys get revisions above those of the backup.
-2. Suspend the unique indexes, because an old and a restored row may share a value while the batches arrive. An index is
-   unique while an empty key, its *flag*, is stored beside its definition. So we delete the flags, and also write a
-   *pause* into each instance, which is a key that lets the instance have duplicates.
+2. Suspend the unique indexes, because an old and a restored row may share a value while the batches arrive. So we
+   delete their flags, and also write a pause into each instance.
 3. Write the keys without a lease. With --replace, compare the backup with a copy of the store, and write or delete only
    what differs.
 4. Write the keys that had a lease. They get a new lease of the same length, which nobody renews, because a lock in a
    backup would otherwise be held for ever.
 5. Write the backup's flags of unique indexes, and end the pauses.
 
-A key that expires has a *deadline*. A put can neither set nor remove one, so if the backup or the store has deadlines,
-we write with commits, as replicated classes do. A *large delete* is one that the servers carry out in many steps. It
-may still be under way, because a mistaken delete is a usual reason for a restore.
+A put can neither set nor remove a deadline, so if the backup or the store has deadlines, we write with commits, as
+replicated classes do. A large delete may still be under way, because a mistaken delete is a usual reason for a restore.
 
-`Table.add` must never give out a key twice. So its *counters* are only ever raised, and the *blocks* of keys that
-processes had reserved are left out. The `survey` is what a first pass has learned about the backup. Its `jumps` are the
-counters that must be raised further, because writes after the backup may be lost.
+`Table.add` must never give out a key twice. So its counters are only ever raised, and its key ranges are left out. The
+`survey` is what a first pass has learned about the backup. Its `jumps` are the counters that must be raised further,
+because writes after the backup may be lost.
 
 Throughout, `wanted` is the backup, and `present` is the copy of the store, which is in a backup's format too.
 """
@@ -156,7 +154,7 @@ async def _restore(
 
 @asynccontextmanager
 async def _unique_indexes_paused(client: Client, file: BinaryIO) -> AsyncIterator[None]:
-    """Let each instance of the backup have duplicates in its unique indexes during the block.
+    """Let each instance of the backup have duplicates in its unique indexes during the `with` block.
 
     Deleting the flags is not enough. A class may have a rule that makes an index unique in all its instances. That rule
     is stored outside the instances, where a limited key file can neither see nor delete it.
@@ -317,7 +315,7 @@ def _to_restore(
 ) -> Iterator[_RestoredRow]:
     """Yield the rows to write, with the counters that jump already raised.
 
-    The blocks of `Table.add` are left out, and so are the flags of unique indexes, which are written last.
+    The key ranges of `Table.add` are left out, and so are the flags of unique indexes, which are written last.
     """
     for row in _permanent(file, leased):
         key = key_bytes(row.key)

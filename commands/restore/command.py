@@ -7,9 +7,8 @@ There are four ways:
 - keys.py restores all keys of the store at once, which is the usual case;
 - batches.py restores them by ordinary writes, if the cluster or the key file does not allow that.
 
-Before a restore that may overwrite data, we have the cluster *ship* its latest writes, which means to upload them to
-its backup *target*, a folder or a bucket. Otherwise a restore from that target would lack them. The *ownership lease*
-is the file at a target that names the cluster which backs up to it, and we call that cluster the *owner*.
+Before a restore that may overwrite data, we have the cluster ship its latest writes, or a restore from its target would
+lack them. `owner` is the cluster that the target's ownership lease names.
 """
 
 import os

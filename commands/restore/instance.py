@@ -1,20 +1,18 @@
 """`restore --instance`: check one instance of a backup against today's class, upload it, and have it put in place.
 
 The backup's rows may be older than several releases of the class, so `_checked_rows` first makes sure that today's
-class can read them (old_rows.py). They are then packed into *parts* (instance_parts.py), and `_InstanceUpload` sends
+class can read them (old_rows.py). They are then packed into parts (instance_parts.py), and `_InstanceUpload` sends
 these steps, each as a command of the store:
 
 1. "begin" and "part" store the old rows beside the instance, which keeps serving. From level 12 on, we compare its
-   tables first, and send only *patches* with what differs (instance_patches.py).
-2. "hold" stops the instance's writes for at most HOLD_MS. Meanwhile we have the cluster *ship*, that is, upload its
-   latest writes to its backup target. An undo needs that very last state. We also patch the rows that calls have
-   changed since the comparison.
+   tables first, and send only what differs (instance_patches.py).
+2. "hold" stops the instance's writes for at most HOLD_MS. Meanwhile we have the cluster ship its latest writes, because
+   an undo needs that very last state. We also patch the rows that calls have changed since the comparison.
 3. "commit" has the servers replace the instance's rows, which they finish even if we die. Before this step, a failure
    changes nothing, and we send "abort".
 
 In this file, `then` is how something was in the backup, and `now` is how it is in the cluster. A class records a
-version of its fields and indexes for each of its releases. The keys that hold those lists are its *shapes*, and a
-`Registry` is their decoded form.
+version of its fields and indexes for each of its releases. A `Registry` is the decoded form of those shapes.
 """
 
 import secrets
@@ -128,16 +126,16 @@ def _checked_rows(
     prefix, (then, now) = backup.prefix, registries
     old_indexes, indexes = definitions_in(backup.index_folder), definitions_in(index_folder)
     present_indexes = [*indexes.values()]
-    # A class's *rules* make indexes unique in all its instances. We can do without them if the key file may not read
-    # them, because the recorded versions name the unique indexes too, though without their fields' defaults.
+    # We can do without the class's rules if the key file may not read them, because the recorded versions name the
+    # unique indexes too, though without their fields' defaults.
     with suppress(Refused):
         present_indexes += definitions_in(_stored(cluster, rule_key(prefix + INDEXES)), are_rules=True).values()
     releases = latest_releases(now)
     misread = OldRowCheck(then, now, accepted)
     duplicates = DuplicateCheck(old_indexes.values(), present_indexes, releases)
 
-    # Three kinds of Quorate's own keys do not go back in time: the folder of the indexes, the blocks of keys that
-    # processes have reserved for `Table.add`, and the reservations of calls. `kept` has the exceptions to that.
+    # Three kinds of Quorate's own keys do not go back in time: the folder of the indexes, the key ranges that processes
+    # have reserved for `Table.add`, and the reservations of calls. `kept` has the exceptions to that.
     kept = {*shape_keys(prefix), *_returning_indexes(old_indexes, indexes.values(), releases)}
     for row in backup.rows():
         # Only the application's data has a path. The other branches are for Quorate's own keys in the instance.

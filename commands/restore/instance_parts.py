@@ -2,8 +2,8 @@
 
 The first parts have the instance's rows in order. Each of them also says where the next one begins, so that it stands
 for a whole range of keys, and the store deletes the keys of that range which the part lacks. The last parts have the
-*waiting items*, which are the delayed and claimed jobs. They come last because the store moves such a job to its queue
-as soon as it is due, and a later part's range would delete it there.
+waiting items. They come last because the store moves such an item to its queue as soon as it is due, and a later part's
+range would delete it there.
 """
 
 from bisect import bisect_left, bisect_right

@@ -5,8 +5,8 @@ draft. Then one entry of the log commits the draft, so the store has all of the 
 possible, the command falls back to ordinary writes (batches.py).
 
 Keys keep their revisions and leases, except that locks get new revisions (storage/backup/upload.py). The store then
-begins a new *epoch*, which means that it goes on far above every revision that the backup's cluster can have used. A
-*large delete* is one that the servers carry out in many steps, and the commit has to wait for its end.
+begins a new epoch, far above every revision that the backup's cluster can have used. The commit has to wait for the end
+of any large delete.
 """
 
 import time

@@ -5,13 +5,12 @@ rows may have been migrated for it. The backup's rows have missed both. So we re
 it was in the backup and as it is today. The command has none of the application's code, and goes by the `Registry`, in
 which the class records a `SchemaVersion` for each of its releases.
 
-- `OldRowCheck` compares the versions, and lists the *risks*. A risk is a change that could do harm, with a test for a
-  row that it would harm. It is reported only if the backup has such a row.
+- `OldRowCheck` compares the versions, and lists each change that could do harm (`_Risk`), with a test for a row that it
+  would harm. A change is reported only if the backup has such a row.
 - `DuplicateCheck` finds the rows that share a value in an index that has become unique since the backup.
 
-A version's `shape` is the stored names and types of its fields, and its `facts` are their defaults and the members of
-their enums. A default that differs each time, such as the present time, is recorded as COMPUTED. A *record* is a
-structured value, such as the dataclass of a table's rows.
+A version's `facts` are the defaults of its fields and the members of their enums. A default that differs each time,
+such as the present time, is recorded as COMPUTED.
 
 A `ShapeField` is a field of the class or of a record, as one version sees it. `paired_fields` yields each field as it
 was `before` and `after`. It has these attributes:
@@ -275,7 +274,7 @@ def _of_meaning(old: SchemaVersion, before: ShapeField, today: SchemaVersion, af
 
 
 class StoredDefinition(NamedTuple):
-    """One instance's index, or a *rule*, which makes an index unique in all instances of a class."""
+    """One instance's index, or a rule for all instances of a class."""
 
     table: str
     definition: IndexDefinition
@@ -300,8 +299,8 @@ def definitions_in(stored: Mapping[str, bytes], *, are_rules: bool = False) -> d
 class DuplicateCheck:
     """Finds two rows that share a value in an index that has become unique since the backup.
 
-    then, now: the indexes in the backup and in the cluster. An index is identified by its table and its *parts*, which
-    are the indexed fields, each with the way it sorts.
+    then, now: the indexes in the backup and in the cluster. An index is identified by its table and the `parts` of its
+    definition.
     """
 
     def __init__(
@@ -327,8 +326,7 @@ class DuplicateCheck:
         """Take one row that has not expired."""
         if not (path.is_row and self._seen.get(path.field)):
             return
-        # `tree` is the decoded row. An index makes *entries* of it: one text of the indexed values, or one for each
-        # item of an indexed list. As in SQL, rows that share an entry with a None are no duplicates.
+        # As in SQL, rows that share an entry with a None are no duplicates.
         tree, indexes = tree_of(value), self._seen[path.field]
         for definition, seen in [*indexes.items()]:
             entries = (entry for entry in definition.entries_of_tree(tree) or () if not has_none(entry))

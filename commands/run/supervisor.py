@@ -14,8 +14,7 @@ A signal may be sent to the front alone, as by `docker stop`, or to the whole gr
 get it once in both cases.  So the supervisor holds back each signal that the front relays, and sees whether it gets the
 same signal itself.  That copy is called the *echo*, and shows that the application may have the signal already.
 
-A stop has to end within the *grace*, which is the time that the platform allows after SIGTERM. The supervisor goes
-through these phases:
+A stop has to end within the grace. The supervisor goes through these phases:
 
 1. It starts the server, and waits until that answers. If the server ends before that, so does `run`.
 2. It runs the application. A server that dies meanwhile is restarted. The application is restarted only if it fails

@@ -15,13 +15,14 @@
 - restorable_machine.py: restoring a program's own state machine
 - restorable_store.py, store_draft.py: restoring the key-value store, and building its new state
 
-A target holds *bases*, which are backup files, and a *log* of the changes since. This log is not Raft's. It consists of
-numbered *segments*, each with *change sets*, and a change set leads from one revision to a later one. A *part* of the
-log is an object with one segment or several merged ones. A *takeover* is the change set with which the founders of a
-new cluster say which state they have restored. A *walk* follows the change sets from one base (chain.py). A backup is
-*good* unless it is *stale*, because it was read without a quorum, or *in doubt*, because its server's copy may be
-damaged.
+A target holds bases, and a log of the changes since. This log is not Raft's. It consists of numbered *segments*, each
+with *change sets*, and a change set leads from one revision to a later one. A *part* of the log is an object with one
+segment or several merged ones. A *takeover* is the change set with which the founders of a new cluster say which state
+they have restored. A *walk* follows the change sets from one base (chain.py).
 
-A *stored value* is a key's value after a *head* with its revisions, lease and deadline. A restore sends the stored
-values to the servers as an *upload*, whose pieces are called parts too.
+A backup is *good* unless it is stale, because it was read without a quorum, or *in doubt*, because its server's copy
+may be damaged.
+
+A backup is too large for one entry of Raft's log, so a restore sends it as an *upload* of several steps. The pieces
+that these bring are called parts too.
 """

@@ -3,7 +3,7 @@
 obstore is the library that talks to S3 and Google. `connect` makes its client, and `explain` turns its errors into one
 line without secrets.
 
-The bucket's *own* credentials are in the QUORATE_BUCKET_* variables. Without those, obstore finds the application's: in
+The bucket's own credentials are in the QUORATE_BUCKET_* variables. Without those, obstore finds the application's: in
 the AWS_* or GOOGLE_* variables, or by the role of the task or the machine. The two are never combined. If the variables
 leave a doubt about which credentials or which service is meant, we raise OSError instead of guessing.
 

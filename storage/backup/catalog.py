@@ -3,20 +3,18 @@
     quorate-NUMBER-TIME-CLUSTER-DIGEST[-final][-doubt].backup    the series that servers write
     quorate-TIME-CLUSTER[-stale][-doubt].backup                  what the command `backup` writes elsewhere
 
-A writer of the *series* takes a number above all that were given out, and only then reads the store. So a higher number
-has a later state, whatever the clocks say, and also from one cluster to its successor. The digest is a hash of the
-content without the keys of locks, and tells any server whether the store has changed since that backup. Files with
+A writer of such a backup takes a number above all that were given out, and only then reads the store. So a higher
+number has a later state, whatever the clocks say, and also from one cluster to its successor. The digest is a hash of
+the content without the keys of locks, and tells any server whether the store has changed since that backup. Files with
 other names are never touched.
 
     final   the last backup of a sealed cluster, so it has every acknowledged write
     stale   it was read from one server's own copy without a quorum, so it may lack recent writes
     doubt   the server that was read has said that its copy may be damaged
 
-A backup is *good* if it is neither stale nor in doubt.
-
-A cluster also ships its changes between two backups, as numbered *segments* in the folder `log`. Twelve digits then
-follow the digest: the number of the first segment to replay after this backup. Release 0.4.0 takes those digits for
-more of the digest, and so still knows the file.
+If the cluster also ships its changes to the folder `log`, twelve digits follow the digest: the number of the first
+segment to replay after this backup. Release 0.4.0 takes those digits for more of the digest, and so still knows the
+file.
 
 A target that refuses deletes grows without end, so `recent_entries` lists only the end of a long series.
 """

@@ -1,8 +1,7 @@
 """Decides what a target can restore: which base to begin with, and how far the log leads on from it.
 
-A *base* is a whole backup. The *log* holds the later changes in numbered *segments*, and is not Raft's log. A base's
-`log_from` is the segment with which its log goes on, or 0 if its cluster shipped no changes. A segment has *change
-sets*, and each change set leads from the revision `after` to `revision`. There are three kinds of change set:
+A base's `log_from` is the segment with which its log goes on, or 0 if its cluster shipped no changes. A change set
+leads from the revision `after` to `revision`. There are three kinds of change set:
 
     changes    has the keys that have changed
     break      declares a gap, whose changes are unknown
@@ -68,8 +67,8 @@ class Walk:
         self.next_at: float | None = None
         """The time of the first change set that is too late. The walk has ended if it is set."""
         self.is_next_undated = False
-        """Whether some of that change set's changes may not be too late after all. An *undated* change set says only
-        that its changes were made between its `since` and its `at`, because their exact times were lost."""
+        """Whether some of that change set's changes may not be too late after all. An undated change set says only that
+        they were made between its `since` and its `at`."""
         self.broken_at: float | None = None
         """The time of the first change set that does not lead on from here. A later change set that is taken resets
         it."""
@@ -151,8 +150,6 @@ class Walk:
 
 def bases_until(backups: Sequence[Backup], until: float) -> list[Backup]:
     """The good backups that were made by a time, as their names tell, the latest last.
-
-    A backup is *good* unless it was read without a quorum, or while the replicas' stores differed.
 
     The backups that servers write are numbered in their true order, so none counts as older than one with a lower
     number. If number 7 is dated 10:05 and number 8 is dated 10:00, both count as made at 10:05. But if a wrong clock

@@ -3,18 +3,17 @@
 `BackupWriter` and `BackupReader` handle the file as a stream. `BackupPage` and `StatePage` are not part of it: they are
 the answers in which a server hands out the content for one section.
 
-    QUORATE BACKUP 1\n the *magic*, which names the format sections, each: length, CRC-32, payload both numbers are
+    QUORATE BACKUP 1\n names the format sections, each: length, CRC-32, payload both numbers are
     big-endian, 4 bytes; the payload is MessagePack ["head", revision, cluster id, time made (seconds since the epoch),
-    release, ...] once (`Head`) ["pairs", [[key, value], ...], {key: ttl in ms}, [stored value head, ...]] any number of
+    release, ...] once (`Head`) ["pairs", [[key, value], ...], {key: ttl in ms}, [head, ...]] any number of
     them, the keys in order ["end", keys, bytes of keys and values]
 
 The CRC of a section goes on from that of the section before it, so a section cannot be missing, repeated or moved
 unnoticed. A file without its end, or with anything after it, is refused.
 
-The map of TTLs has the keys with a lease. A *stored value head* has nothing to do with the file's head. It is the bytes
-that the store keeps in front of a value, with the key's revisions, version, lease and deadline, and each pair has one.
-Release 0.1.0 writes neither the map nor the stored value heads, and 0.2.0 writes only the map. Every release ignores
-further fields at the end of a section.
+The map of TTLs has the keys with a lease. Each pair also has the head of its stored value, which has nothing to do with
+the file's `Head`. Release 0.1.0 writes neither the map nor those heads, and 0.2.0 writes only the map. Every release
+ignores further fields at the end of a section.
 
 A section in which a key has a deadline has another tag (`TimedPairs`). So releases before 0.4.0, which would make that
 key permanent, refuse such a file, but still read all other files. A deadline is a time of day, so a key expires at the
@@ -114,7 +113,7 @@ class Head(msgspec.Struct, tag="head", array_like=True, frozen=True, omit_defaul
 
 
 class Pairs(msgspec.Struct, tag="pairs", array_like=True, frozen=True):
-    """Some keys with their values, the TTLs of the leased keys, and a stored value head for each pair or for none."""
+    """Some keys with their values, the TTLs of the leased keys, and a head for each pair or for none."""
 
     pairs: list[Pair]
     ttls_ms: dict[str, int] = {}
@@ -128,7 +127,7 @@ class Pairs(msgspec.Struct, tag="pairs", array_like=True, frozen=True):
 class TimedPairs(Pairs, tag="keys that expire need release 0.4.0 or later", array_like=True, frozen=True):
     """Some keys, of which at least one has a deadline. The tag is a sentence, as earlier releases show it in errors.
 
-    deadlines: by key, in milliseconds since 1970. It is used only if there are no stored value heads to hold them.
+    deadlines: by key, in milliseconds since 1970. It is used only if there are no heads to hold them.
     """
 
     deadlines: dict[str, Annotated[int, msgspec.Meta(gt=0, le=REVISION_MAX)]] = {}
@@ -227,7 +226,7 @@ class BackupWriter:
         heads: list[bytes] | None = None,
         deadlines: dict[str, int] | None = None,
     ) -> None:
-        """Write some keys, in order. `heads` are their stored value heads, and `deadlines` is for a caller without
+        """Write some keys, in order. `heads` are their heads, and `deadlines` is for a caller without
         those."""
         self.keys += len(pairs)
         self.bytes += _size_of(pairs)
@@ -283,7 +282,7 @@ def _why_not_a_backup(begin: bytes) -> str:
 
 
 def _deadlines_in(section: Pairs) -> dict[str, int]:
-    """The deadlines of a section's keys, from its stored value heads if it has them."""
+    """The deadlines of a section's keys, from its heads if it has them."""
     if not section.heads:
         return section.deadlines if isinstance(section, TimedPairs) else {}
     if not deadlines_in(section.heads):
@@ -308,7 +307,7 @@ class BackupReader:
         self.ttls_ms: dict[str, int] = {}
         """The TTLs of the leased keys in the latest section of pairs."""
         self.heads: list[bytes] = []
-        """The stored value heads of the latest section of pairs; empty in the backup of an earlier release."""
+        """The heads of the latest section of pairs; empty in the backup of an earlier release."""
         self.deadlines: dict[str, int] = {}
         """The deadlines in the latest section of pairs, by key."""
         self._crc = 0

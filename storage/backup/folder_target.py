@@ -1,8 +1,8 @@
 """A folder as the target of backups, shared by processes of one host or of several.
 
-A file is written as a *draft* under a hidden name, synced and renamed. A `put` is conditional: it replaces a file only
-if that still has the expected *version*, which is the SHA-256 of its content. A put cannot use an exclusive lock for
-that, because a frozen writer would hold the lock for ever. Instead it takes these steps:
+A file is written under a hidden name, synced and renamed. A `put` is conditional: it replaces a file only if that still
+has the expected SHA-256, which serves as its version. A put cannot use an exclusive lock for that, because a frozen
+writer would hold the lock for ever. Instead it takes these steps:
 
 1. It writes its draft.
 2. It removes all other drafts for the same name.
@@ -170,7 +170,8 @@ class FolderTarget(Target):
 
     @contextmanager
     def _draft(self, pieces: Iterable[bytes], label: str) -> Iterator[Path]:
-        """Write these bytes into a hidden file, and sync it. It is removed after the block unless it was renamed."""
+        """Write these bytes into a hidden file, and sync it. It is removed after the `with` block unless it was
+        renamed."""
         if not self._is_made():
             self._folder.mkdir(exist_ok=True)
             sync(self._folder.parent)

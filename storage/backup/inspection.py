@@ -1,12 +1,11 @@
 """Reads everything at a backup target, in order to tell what is damaged and which times can be restored.
 
-`inspect` first downloads and verifies each *base*, or whole backup. It then reads the log of changes once, in the order
-of its numbered *segments*. From every base, a `Walk` follows the log's change sets as a restore from that base would,
-until they no longer fit. Each walk gives a `Span` of time that can be restored. For example, a log with a gap from
-10:00 to 10:05 and a new base after it gives one span up to 10:00, and another from 10:05 on.
+`inspect` first downloads and verifies each base. It then reads the log of changes once, in the order of its segments.
+From every base, a `Walk` follows the log's change sets as a restore from that base would, until they no longer fit.
+Each walk gives a `Span` of time that can be restored. For example, a log with a gap from 10:00 to 10:05 and a new base
+after it gives one span up to 10:00, and another from 10:05 on.
 
-A backup is *good* if it was read with a quorum, from a copy that was not in doubt. Only good backups begin walks. A
-backup key is *lost* if the present key does not lead to it, so that its files cannot be read.
+Only good backups begin walks. The files of a lost backup key cannot be read.
 """
 
 from collections import deque
@@ -138,7 +137,7 @@ async def _verified(target: Target, scratch: Scratch, backup: Backup, result: In
 class _Walks:
     """The walks from all bases in one pass over the log. Two that reach the same state go on as one.
 
-    A walk *waits* until the pass gets to its base's first segment. It is then *going*, and becomes a span when it ends.
+    A walk begins when the pass gets to its base's first segment, and becomes a span when it ends.
     """
 
     def __init__(self, bases: list[tuple[int, Backup | None, Head]]) -> None:

@@ -4,8 +4,8 @@ A URL takes no credentials, because command lines and settings are shown in many
 nothing that could be a credential.
 
 People paste such a text with blanks, quotes or a comment around it. Release 0.4.0 took those for a part of the name,
-and may have stored backups there. So a URL is parsed twice: *normalized*, without those additions, and as it was
-*typed*. If the two differ, the outcome is one of these:
+and may have stored backups there. So a URL is parsed twice: without those additions, and as it was typed. If the two
+differ, the outcome is one of these:
 
     s3://bucket/shop # live    the prefix is "shop", unless the target later finds objects under "shop # live"
     s3://bucket/shop #2        the prefix is "shop #2", because a # directly before a word may belong to the name

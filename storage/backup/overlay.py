@@ -1,14 +1,14 @@
 """Lays the changes of a target's log over a base, or whole backup, to give the backup of a later moment.
 
-`ChangeOverlay` gathers the changes from the log's *change sets*, and keeps only the last change of each key. It is an
-external sort: when the changes take too much memory, they go to a temporary file as a sorted *run*. `Overlaid` then
-merges the runs and the base in one pass. All methods section, and raise the files' OSError.
+`ChangeOverlay` gathers the changes from the log's change sets, and keeps only the last change of each key. It is an
+external sort: when the changes take too much memory, they go to a temporary file as a sorted run. `Overlaid` then
+merges the runs and the base in one pass. All methods block, and raise the files' OSError.
 
-A change set has each changed key's *stored value*, which is a *head* with its revisions, lease and deadline, followed
-by its value. A backup has the values and the heads in separate lists, so the merge splits each stored value.
+A change set has each changed key's stored value. A backup has the values and the heads in separate lists, so the merge
+splits each stored value.
 
-A *sweep* is a large delete that was still in progress at a cluster's last change set. The merge completes it, by
-leaving out the keys that it would have removed.
+A large delete may still be in progress at a cluster's last change set. The merge completes it, by leaving out the keys
+that it would have removed.
 """
 
 import heapq

@@ -1,15 +1,13 @@
 """Turns a target into an ordinary backup: a base, with the log's changes up to the end or up to a time.
 
-A *base* is a whole backup. The *log* has the later changes as *change sets* in numbered *segments*, and a *part* is a
-file with one segment or several merged ones. A leader may merge and prune these files while we read them, so nothing
-counts as missing before a new listing shows the same.
+A leader may merge and prune the bases and the log's parts while we read them, so nothing counts as missing before a new
+listing shows the same.
 
 1. `fetched` lists the bases and the end of the log.
 2. `_Replay` downloads the latest base that is early enough.
 3. `LogReader` reads the parts after that base, several at a time. A `Walk` decides which of their change sets lead on
    from the base, and a `ChangeOverlay` gathers the changes of those change sets.
-4. A *takeover* is the change set in which the founders of a new cluster say what they have restored. If they have
-   restored another base, `_Replay` begins again with that one.
+4. If a takeover says that a new cluster's founders have restored another base, `_Replay` begins again with that one.
 5. The result is a `ReplayedBackup`, whose `read` merges the base and the changes. `replayed` also writes it to a file.
 """
 
@@ -174,7 +172,7 @@ async def fetched(
 
 
 async def list_window(folder: Target, first: int) -> tuple[list[Part], int | None]:
-    """List up to WINDOW_NAMES parts from segment `first` on, which is called a *window* of the log.
+    """List up to WINDOW_NAMES parts from segment `first` on.
 
     Returns the parts, and the segment with which the next window begins, or None at the log's end.
     """

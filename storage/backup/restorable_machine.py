@@ -1,9 +1,8 @@
 """Wraps a program's own state machine, so that a backup can replace its state at one entry of Raft's log.
 
-A restore is an *upload*: a series of *steps* in the log, which bring the backup's *parts* and then commit them. The
-parts wait in `Staging` beside the state. The commit passes their chunks to the `restore` method of a new instance of
-the program's class, which takes the old instance's place unless that method raises. The clients' sessions stay as they
-are, so no command from before the restore is applied a second time.
+The parts of an upload wait in `Staging` beside the state. The commit passes their chunks to the `restore` method of a
+new instance of the program's class, which takes the old instance's place unless that method raises. The clients'
+sessions stay as they are, so no command from before the restore is applied a second time.
 
 `StagingMachine` keeps an upload in snapshots and ends an abandoned one. The key-value store builds on it too.
 `RestorableMachine` adds the commit for a program's class. Both extend `SessionMachine`, and use these of its fields:
@@ -13,7 +12,7 @@ are, so no command from before the restore is applied a second time.
     _timed      the same instance if it follows the log's time, and otherwise None
     _level      the cluster's level, which decides which commands and formats are in use
 
-The first byte of a command is its *envelope*: RESTORE for a step of a restore, and RAW or SESSION for a client's write.
+The envelope is RESTORE for a step of a restore, and RAW or SESSION for a client's write.
 """
 
 from collections.abc import Iterable, Iterator
@@ -220,7 +219,7 @@ class RestorableMachine(StagingMachine):
 
 @contextmanager
 def _in_backup_format(keys: Keyspace) -> Iterator[None]:
-    """Change a store for the duration of the block, so that its snapshot has the format of a backup.
+    """Change a store for the duration of the `with` block, so that its snapshot has the format of a backup.
 
     That is the format of DEADLINES_LEVEL, which has no compressed pages. Each claim on a queue's item gets its time
     left in place of its deadline. A store without deadlines and indexes also leaves out its wall time and its history,

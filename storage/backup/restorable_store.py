@@ -1,15 +1,15 @@
 """Wraps the key-value store, so that a backup can replace its keys at one entry of Raft's log.
 
-A restore is an *upload*, which is a series of *steps* in the log:
+An upload has these steps:
 
-1. `BeginUpload` has the *plan*, which says what happens to the store's present keys.
+1. `BeginUpload` has the `StorePlan`, which says what happens to the store's present keys.
 2. Each `UploadPart` brings some keys. Empty parts may follow the last key. They only give the servers more steps for
    going through the present store, which would take too long in one entry.
 3. Each `BuildUpload` builds a piece of the indexes, and answers how many such steps are needed.
 4. `CommitUpload` makes the result the store.
 
-Meanwhile, clients go on using the store. The keys go into a *draft* of the result beside it, which also follows the
-clients' writes, so the commit has little left to do.
+Meanwhile, clients go on using the store. The keys go into a `StoreDraft` of the result beside it, which also follows
+the clients' writes, so the commit has little left to do.
 
 The base class keeps the sessions, the cluster's `_level` and `_staging`. The last is the replicated state of the
 upload, and checks the order of the steps. The draft is each server's own. A snapshot holds only the parts, and the

@@ -1,19 +1,17 @@
 """Decides which files a leader merges and deletes at its backup target. The caller does the reading and writing.
 
-A target holds *bases*, which are whole backups, and a log of changes in numbered *segments*. A base's `log_from` is the
-segment with which its log goes on, or 0 if its cluster shipped no changes. Any moment can be restored from a base and
-the log after it. A *part* is a file of the log with one segment, or with several that were merged. A part is *plain* if
-it can be read, and has neither a gap in the changes nor a *takeover*, with which a new cluster continues the log.
+Any moment can be restored from a base and the log after it. A part is *plain* if it can be read, and has neither a gap
+in the changes nor a takeover.
 
 `merges` chooses runs of small plain parts, because a restore needs a request for each file. Since no other parts are
 merged, the name of a merged part proves that it has no gap or takeover, and a new leader has to read only the few
 single segments. A takeover also keeps its own file in this way. The previous cluster's leader, which would create the
 segment with that number next, therefore always finds the name taken.
 
-`prune` chooses what to delete. The *anchor* is the latest base that is older than --backup-retain. It stays with all of
-the log after it, however old it is, because the earliest retained moment needs it. A later base may go if the log leads
-to it from the base before, because every moment can then still be restored. `prune` cannot read files, so it may answer
-with parts that the caller has to read before it asks again.
+`prune` chooses what to delete. The latest base that is older than --backup-retain (`anchor`) stays with all of the log
+after it, however old it is, because the earliest retained moment needs it. A later base may go if the log leads to it
+from the base before, because every moment can then still be restored. `prune` cannot read files, so it may answer with
+parts that the caller has to read before it asks again.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -230,7 +228,7 @@ def _follows(before: Backup, base: Backup, log: Log, policy: RetentionPolicy, cl
 
 
 def with_holders(log: Log) -> Iterator[tuple[Part, Part]]:
-    """Each part with its *holder*, which a restore reads in its place: a wider merged part, or the part itself."""
+    """Each part with the part that a restore reads in its place: a wider merged one, or the part itself."""
     holder = None
     for part in sorted(log.parts, key=lambda part: (part.first, -part.last)):
         if holder is None or part.last > holder.last:

@@ -1,8 +1,6 @@
 """The format of the log of changes at a backup target. This log is not Raft's.
 
-About once a second, the leader uploads a numbered *segment*. It has *change sets*, each of which leads the store from
-one revision to a later one. A restore begins with a *base*, or whole backup, and applies the change sets after it.
-Small segments are later merged, so an object of the log, called a *part*, has one of two names:
+About once a second, the leader uploads a segment. Small segments are later merged, so a part has one of two names:
 
     log/NUMBER              one segment. The name is the number alone, so only one writer can create it.
     log/LAST.from-FIRST     merged segments. Names sort by LAST, so a listing after a number has all later segments.
@@ -46,8 +44,8 @@ class LogError(BackupError):
 class Uncommitted(msgspec.Struct, array_like=True, frozen=True):
     """Revisions that a cluster may never have committed.
 
-    They come from the Raft log of a *survivor*, a server that has outlived its cluster's majority, and has shipped its
-    last entries for --auto-recover.
+    They come from the Raft log of a server that has outlived its cluster's majority, and has shipped its last entries
+    for --auto-recover.
 
     after, revision: the last revision that is known to be committed, and the last of those that follow it.
     term: that of the last write in the survivor's log. A term has only one leader, so a server whose last write has
@@ -63,9 +61,8 @@ class ChangeSet(msgspec.Struct, array_like=True, frozen=True, omit_defaults=True
     """A step of the store from the revision `after` to `revision`. A restore takes all of it or nothing.
 
     at: in seconds since 1970, and no earlier than any of its changes.
-    changes: the last stored value of each key that changed, or None if the key was removed. A *stored value* is the
-        value together with its revisions, lease and deadline, and replaces the key's earlier stored value. So a change
-        set fits on the state of any revision in its range, and change sets may overlap.
+    changes: the last stored value of each key that changed, or None if the key was removed. It replaces the key's
+        earlier one, so a change set fits on the state of any revision in its range, and change sets may overlap.
     ttls_ms: the TTLs of the leases that these stored values name, by the lease's id.
     sweeps: the large deletes that have begun at `revision`, but have not removed all their keys yet.
     time_ms: the time of Raft's log. The deadlines of claims on the items of queues are measured by that clock.

@@ -1,9 +1,9 @@
 """The replicated state of a restore in progress, whose parts wait beside the state until one entry commits them.
 
-A backup is too large for one entry of Raft's log, so it is sent as an *upload* of several *steps*: `BeginUpload`, an
-`UploadPart` for each part, perhaps some `BuildUpload`, and then `CommitUpload` or `AbortUpload`. Each step names its
-upload by a number. `Staging` checks their order, and writes the upload into snapshots. It does not know what the parts
-mean, so it serves both the key-value store and a program's own state machine. The rules are:
+An upload consists of `BeginUpload`, an `UploadPart` for each part, perhaps some `BuildUpload`, and then `CommitUpload`
+or `AbortUpload`. Each step names its upload by a number. `Staging` checks their order, and writes the upload into
+snapshots. It does not know what the parts mean, so it serves both the key-value store and a program's own state
+machine. The rules are:
 
 1. A sender that has lost an answer may send its step again. A repeated `BeginUpload` or part changes nothing, and a
    repeated `BuildUpload` counts as the next one. The outcomes of the latest uploads are remembered, so any step that

@@ -1,9 +1,8 @@
 """The store as it will be after a restore, built part by part beside the store that clients go on using.
 
-The backup arrives in *parts*, which hold its keys in order. Each key has a *stored value*, which is its value with its
-revisions, lease and deadline. The draft follows from the parts and from the present store alone, however a server has
-divided the work. So a snapshot needs only the parts, which the draft gives back, and a server builds it again from
-them. The rules for each key are:
+The parts hold the backup's keys in order. The draft follows from the parts and from the present store alone, however a
+server has divided the work. So a snapshot needs only the parts, which the draft gives back, and a server builds it
+again from them. The rules for each key are:
 
 1. A key of the backup without a lease overwrites the store's key. In the mode "add", that refuses the whole restore.
 2. A key of the backup with a lease is restored only if no key of that name stays by rule 3, because a running program
@@ -14,14 +13,12 @@ them. The rules for each key are:
    missing there. Otherwise the table would give out the same keys again.
 
 The draft has three maps. `_backup` has the parts so far, `_seen` is a copy of the store as of the last `catch_up`, and
-`_stored_values` is the result. Copies of a map share their pages, so they are cheap. To *settle* a key is to work out
-its stored value in the result from the other two maps, by the rules above. A key is settled again after a client has
-changed it.
+`_stored_values` is the result. Copies of a map share their pages, so they are cheap. `_work_out` finds a key's stored
+value in the result from the other two maps, by the rules above. It does so again after a client has changed the key.
 
 The caller first calls `add` for each part. For the steps called `BuildUpload`, it then calls `survey` and
-`build_indexes`, and at the commit `install`. An index is defined by a key, its *definition*. After those steps, the
-indexes are ready at the commit, except any that a client has defined since the first step. Without the steps, they are
-all built after the commit.
+`build_indexes`, and at the commit `install`. After those steps, the indexes are ready at the commit, except any that a
+client has defined since the first step. Without the steps, they are all built after the commit.
 """
 
 from collections import defaultdict
@@ -165,7 +162,7 @@ class StoreDraft:
         self.part_bytes += len(data)
         self.catch_up()
         for key in islice(self._unvisited, PART_KEYS_MAX):
-            self._settle(key)
+            self._work_out(key)
         if not part.keys:
             return ""
         keys, self._last_key = part.keys, part.keys[-1]
@@ -175,18 +172,18 @@ class StoreDraft:
         if self._backup is not self._stored_values:
             self._backup.update(keys, part.stored_values)
         # The whole part is written to the result as rule 1 says, which is quick. Only the keys that may be exceptions
-        # are settled one by one. Those are the backup's leased keys, and some keys that the store has too: its leased
-        # keys, those of a backup without revisions, which all have `first_revision`, and the counters.
+        # are worked out one by one. Those are the backup's leased keys, and some keys that the store has too: its
+        # leased keys, those of a backup without revisions, which all have `first_revision`, and the counters.
         self.size += self._stored_values.update(keys, part.stored_values)
         for key in leased:
-            self._settle(key)
+            self._work_out(key)
         if self._seen:
             held, first_revision = self._store.leases.of_key, self._plan.first_revision
             for key, stored in zip(keys, part.stored_values, strict=True):
                 if self._seen.get(key):
                     self._count(key, 1)
                     if key in held or revision_of(stored) == first_revision or self._is_kept_counter(key):
-                        self._settle(key)
+                        self._work_out(key)
         return ""
 
     def keep_counters(self, most: int | None = None) -> None:
@@ -200,7 +197,7 @@ class StoreDraft:
             self._unsearched = self._seen.copy().pairs(*prefix_span(ROOT.encode()))
         for key, _ in islice(self._unsearched, most):
             if is_counter(key):
-                self._settle(key)
+                self._work_out(key)
 
     def _is_kept_counter(self, key: bytes) -> bool:
         return self._unsearched is not None and is_counter(key)
@@ -213,7 +210,7 @@ class StoreDraft:
         for key in self._seen.changed_since(before):
             if self._backup.get(key):
                 self._count(key, bool(self._seen.get(key)) - bool(before.get(key)))
-            self._settle(key)
+            self._work_out(key)
 
     def survey(self, start: bytes, most: int, level: int) -> tuple[int, bytes | None]:
         """Begin the indexes of up to `most` definitions from the key `start` on. Call this after the last part.
@@ -221,7 +218,7 @@ class StoreDraft:
         Returns how often `build_indexes` is needed for them, and the key with which to continue, or None at the end.
         Both are replicated, so they follow from the stored values and not from the work that this server has done.
         """
-        self._settle_all()
+        self._work_out_all()
         self._indexes.level = level
         # One key more is fetched, to see whether any follow. `min` is needed because `most` may be `maxsize` itself.
         keys = self._stored_values.keys_with(RAW_INDEX_FOLDER, start, min(most + 1, maxsize))
@@ -236,7 +233,7 @@ class StoreDraft:
 
     def build_all_indexes(self, building: Building) -> None:
         """Build all indexes at once, after this server has loaded a snapshot from amid the `BuildUpload` steps."""
-        self._settle_all()
+        self._work_out_all()
         # `sent` is 0 exactly if the steps began below SURVEY_LEVEL.
         self._indexes.level = SURVEY_LEVEL if building.sent else BUILD_LEVEL
         keys = self._stored_values.keys_with(RAW_INDEX_FOLDER)
@@ -252,7 +249,7 @@ class StoreDraft:
 
     def install(self, building: Building | None = None) -> str | int:
         """Make the draft the store; returns why that is refused, or how many keys were deleted."""
-        self._settle_all()
+        self._work_out_all()
         store, leases = self._store, sorted(lease for lease, keys in self._attached.items() if keys)
         if why := self._refusal(leases):
             return why
@@ -321,13 +318,13 @@ class StoreDraft:
         self._shared += step
         self._overwritten += 0 if key in self._lease_ids else step
 
-    def _settle_all(self) -> None:
+    def _work_out_all(self) -> None:
         """Bring the result up to date with the clients' writes, and copy the leased keys that are left."""
         self.catch_up()
         for key in self._unvisited:
-            self._settle(key)
+            self._work_out(key)
 
-    def _settle(self, key: bytes) -> None:
+    def _work_out(self, key: bytes) -> None:
         """Work out one key's stored value in the result, by the rules at the top of this module."""
         # `now` is the store's stored value, `wanted` is the backup's, and `is_held` says that the store's key has a
         # lease.

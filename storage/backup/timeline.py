@@ -1,13 +1,12 @@
 """Goes through all that a target knows of a span of time: the state at its start, and each change from there on.
 
-A target holds *bases*, which are whole backups, and a log of numbered *segments*. These have *change sets*, each of
-which leads from one revision to a later one. A restore needs only the final state, so it begins with the last base and
-skips what came before. A timeline shows every change set instead, for example to find the rows that were deleted.
+A restore needs only the final state, so it begins with the last base and skips what came before. A timeline shows every
+change set instead, for example to find the rows that were deleted.
 
 `Timeline.run` first gives its `Observer` the state at the start, and then each change set. A `Walk` decides which
 change sets lead on from the present state, and its `moment` is the time of that state. Where the log does not lead on,
 the timeline notes a `Gap`, and goes on from the first state that is known after it. That is either the next base, or
-the state that the founders of a new cluster have restored, which their *takeover* change set names.
+the state that the founders of a new cluster have restored, which their takeover names.
 """
 
 from collections.abc import AsyncGenerator
@@ -102,7 +101,7 @@ class Timeline:
             raise (TooEarlyError(str(error), error.moment) if error.moment else self._too_early()) from None
         self._last = found.last_number
         await self._log.list(tail_number(self._backups))
-        # The servers number their backups. One that was made by hand has no number and no place in the log, so it is
+        # The servers number their backups. One that was made by hand has no number and no position in the log, so it is
         # used only if there are no others.
         bases = bases_until([backup for backup in self._backups if backup.number] or self._backups, self._until)
         self._bases = bases[bases.index(found.base) + 1 :] if found.base in bases else bases

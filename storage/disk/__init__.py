@@ -9,7 +9,12 @@
 - data_check.py, recovery.py: finding damage; writing a recovery
 - quarantine.py: the quarantine and the evidence of a store that differs from the majority's
 
-To *fold* a write-ahead log (WAL) is to copy it into its database, which SQLite calls a checkpoint. The *anchor* is the
-entry just before the first one that Raft's log keeps. A snapshot is stored in *chunks*, which are *staged* over several
-transactions until one transaction puts the snapshot *in force*. The *journal* is all that raft.db holds.
+SQLite appends each commit to a write-ahead log (WAL), which has nothing to do with Raft's log. To *fold* a WAL is to
+copy it into its database, which SQLite calls a checkpoint. SQLite then restarts the WAL, and the *generation* counts
+these restarts.
+
+The *journal* is all that raft.db holds. The *anchor* is the entry just before the first one that Raft's log keeps. A
+snapshot's chunks are stored under a number of their own, its *series*. They are *staged*, or stored without effect,
+over several transactions, until one transaction puts the snapshot *in force* and moves the anchor. The rows up to the
+anchor and the chunks of a series that is no longer needed are *garbage*, of which each later write deletes a little.
 """

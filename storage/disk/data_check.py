@@ -1,8 +1,8 @@
 """Checks the data directory of a stopped server, and reports what is wrong with it.
 
-The check covers the file of the cluster keys, every record of raft.db and serf.db, and whether these two databases
-belong to the same server and cluster. Unlike a starting server, it goes on to the other files after an error, and lists
-all damaged records of raft.db. In serf.db, it stops at the first damaged row.
+The check covers the file of the cluster keys, every row of raft.db and serf.db, and whether these two databases belong
+to the same server and cluster. Unlike a starting server, it goes on to the other files after an error, and lists all
+damaged rows of raft.db. In serf.db, it stops at the first damaged row.
 
 The check can change the files, because it opens them as a server does. If a crash has left an intact write-ahead log,
 that log is merged into its database. A database whose write-ahead log is damaged stays unchanged.
@@ -40,7 +40,7 @@ class DataCheck(Struct, frozen=True):
 
 
 def check_data_dir(path: Path) -> DataCheck:
-    """Check every record in a data directory, and that its files belong together.
+    """Check every row in a data directory, and that its files belong together.
 
     Raises DataDirError if the directory is in use or is not a data directory. Raises StorageError if a file cannot be
     opened for a reason other than damage, such as a later release's format, a missing permission or a full disk.

@@ -1,8 +1,8 @@
 """The thread that waits for the disk in place of the event loop, and the rule for when a write needs that thread.
 
-A *commit* here is the end of an SQLite transaction, which waits until the data is on the disk. On the event loop, a
-slow commit would delay heartbeats and reads. But the way to `DiskThread` and back costs time too. So `CommitLatency`
-lets the loop commit a write of Raft's log by itself if all of these hold:
+The commit of an SQLite transaction waits until the data is on the disk. On the event loop, a slow commit would delay
+heartbeats and reads. But the way to `DiskThread` and back costs time too. So `CommitLatency` lets the loop commit a
+write of Raft's log by itself if all of these hold:
 
 - The disk is fast, which means that more than about a quarter of the latest commits took less than SLOW_S.
 - No commit has stalled within the last WARY_S.

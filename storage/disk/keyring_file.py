@@ -1,8 +1,8 @@
 """The file `keyring` in the data directory, which has a server's cluster keys while they differ from its key file.
 
-A *ring* is the set of cluster keys that a server uses and accepts while one key replaces another. The server has to
-remember it over a restart. But the key file of `start --key` may be read-only, so the server never writes there, and
-keeps the ring beside its databases instead. The file is replaced as a whole, and only its owner can read it.
+A server has to remember its ring of keys over a restart. But the key file of `start --key` may be read-only, so the
+server never writes there, and keeps the ring beside its databases instead. The file is replaced as a whole, and only
+its owner can read it.
 
 Other actors send `KeyringWrite` to the persistence actor, which answers `KeyringWritten` once the ring is on the disk.
 """

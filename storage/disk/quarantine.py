@@ -1,7 +1,6 @@
-"""The files of a server in *quarantine*, whose store was found to differ from the majority's.
+"""The files of a server that is in quarantine because its store differs from the majority's.
 
-Such a server serves nothing from its store until a *resync* has replaced the store with the leader's snapshot. The
-steps are:
+Such a server serves nothing from its store until the leader's snapshot has replaced it. The steps are:
 
 1. `begin_quarantine` writes the reason into the file `quarantine`, so that the quarantine outlasts a restart.
 2. `keep_evidence` copies the databases into a folder `evidence-TIME`, so that you can find out later what went wrong.

@@ -6,18 +6,13 @@ have no gaps, and their terms never fall. A committed entry is never truncated, 
 once it is set. A write that would break an invariant raises InvalidWriteError, because it reveals a bug, and stopping
 is safer than storing it.
 
-`JournalState` is the one row that describes the log, and each of its methods checks one kind of change. The term and
-the vote in it are called the *hard state*. A write has two halves, so that a thread can do the slow one:
-`prepare_write` runs the SQL statements, and returns a `Commit`, a function that ends the transaction and waits for the
-disk. The fields of `RaftDb` change only after that, so a failed transaction leaves them as they were.
+`JournalState` is the one row that describes the log, and each of its methods checks one kind of change. A write has two
+halves, so that a thread can do the slow one: `prepare_write` runs the SQL statements, and returns a `Commit`, a
+function that ends the transaction and waits for the disk. The fields of `RaftDb` change only after that, so a failed
+transaction leaves them as they were.
 
-The *anchor* is the entry just before the first one that the log keeps. A snapshot consists of *chunks*, which are
-*staged* over several transactions, until one write puts the snapshot *in force* and moves the anchor. The rows up to
-the anchor and the chunks of the old snapshot are then *garbage*, of which each later write deletes a little.
-
-Two words have a second meaning here. In `fold_log` and `has_long_log`, the log is SQLite's write-ahead log (WAL), and
-to *fold* it is to copy it into the database. And `commit_index`, `committed` and `write.commit` are about Raft's commit
-of an entry, whereas every other commit is that of a transaction.
+In `fold_log` and `has_long_log`, the log is the WAL. `commit_index`, `committed` and `write.commit` are about Raft's
+commit of an entry, whereas every other commit is that of a transaction.
 """
 
 import sqlite3
@@ -215,7 +210,7 @@ class RaftDb:
         return self._state == fresh_state(self.server_id)
 
     def load(self) -> RaftLoaded:
-        """Everything in the file but the snapshot's chunks. Raises CorruptFile when a record is damaged."""
+        """Everything in the file but the snapshot's chunks. Raises CorruptFile when a row is damaged."""
         state = self._state
         with errors_of(self._path):
             anchor, last = (state.anchor_index, state.anchor_term), (state.last_index, state.last_term)

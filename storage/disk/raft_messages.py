@@ -1,15 +1,14 @@
 """The messages between the raft actor and the persistence actor about raft.db, and the values in them.
 
 The raft actor begins with `RaftLoad`, and then sends a `RaftWrite` for each turn in which it has changed something. Its
-*incarnation* changes when it is restarted, so that late messages of its predecessor can be told apart.
+`incarnation` changes when it is restarted, so that late messages of its predecessor can be told apart.
 
-A snapshot consists of *chunks*, and may be too large for one transaction. So its chunks are first *staged*, which means
-stored without effect. `SnapshotStage` does that for the server's own snapshot, and `RaftWrite.stage` for a leader's. A
-`SnapshotSave` in a write then puts the snapshot *in force*, and moves the *anchor*, which is the entry just before the
-first one that the log keeps. `SnapshotRead` reads the chunks back one by one.
+A snapshot may be too large for one transaction. So `SnapshotStage` stages the chunks of the server's own snapshot, and
+`RaftWrite.stage` those of a leader's. A `SnapshotSave` in a write then puts the snapshot in force. `SnapshotRead` reads
+the chunks back one by one.
 
-An *ask* is a message whose sender waits for the answer. In `@message`, `retry=False` means that the message is not
-delivered again after its handler has crashed, and `owed` that even a full mailbox accepts it.
+In `@message`, `retry=False` means that the message is not delivered again after its handler has crashed, and `owed`
+that even a full mailbox accepts it.
 """
 
 from msgspec import Struct, field
@@ -170,7 +169,7 @@ class RaftLoad(Struct, frozen=True):
 
 @message("raft.loaded")
 class RaftLoaded(Struct, frozen=True):
-    """All that raft.db holds but the snapshot's chunks, with each record checked, and the state of the quarantine."""
+    """All that raft.db holds but the snapshot's chunks, with each row checked, and the state of the quarantine."""
 
     hard_state: HardState
     cluster_id: str

@@ -1,7 +1,7 @@
 """Writes a recovery into a data directory that no actor is using, or undoes a recovery.
 
-A *recovery* turns the survivors of a lost majority into a new cluster. The caller works out that cluster's id, its term
-and the log entry with its configuration. `Stopped` writes them, and `Recovered` undoes that.
+The caller works out the new cluster's id, its term and the log entry with its configuration. `Stopped` writes them, and
+`Recovered` undoes that.
 
 Both databases are copied first. Then raft.db is changed in one transaction, followed by serf.db. After a crash in
 between, the files belong to different clusters, so no server starts with them. The copy is complete by then, so you can
@@ -90,7 +90,7 @@ class Stopped:
         entry: the entry with that cluster's configuration, which is appended to the log.
         others: the servers that stay, beside this one. All further members are forgotten.
         """
-        # A member that this server knew keeps its record, and only takes the address from `others`.
+        # A member that this server knew keeps its row, and only takes the address from `others`.
         known = {member.id: member for member in self.serf.members}
         kept = [replace(known[one.id], address=one.address) if one.id in known else one for one in others]
         gone = known.keys() - {one.id for one in others}

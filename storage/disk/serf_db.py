@@ -5,8 +5,7 @@ because a server that was alone when it stopped must still find the others.
 
 Gossip sends the messages below to the persistence actor, which calls `SerfDb`. A write has two halves, so that a thread
 can do the slow one: `prepare_write` runs the SQL statements, and returns a `Commit`, a function that ends the
-transaction and waits for the disk. The *log* in `fold_log` is SQLite's write-ahead log (WAL), and to *fold* it is to
-copy it into the database.
+transaction and waits for the disk.
 """
 
 import sqlite3
@@ -147,7 +146,7 @@ class SerfLoad(Struct, frozen=True):
 
 @message("serf.loaded")
 class SerfLoaded(Struct, frozen=True):
-    """Everything serf.db holds, each record checked."""
+    """Everything serf.db holds, each row checked."""
 
     state: SerfState
 
@@ -179,7 +178,7 @@ class SerfDb:
         self._prepare(replace(self.me, boot=self.me.boot + 1, name=name, app=app), [], [])()  # This also commits.
 
     def load(self) -> SerfState:
-        """Everything in the file. Raises CorruptFile when a record is damaged."""
+        """Everything in the file. Raises CorruptFile when a row is damaged."""
         with errors_of(self._path):
             return replace(self.me, members=self._read_members())
 

@@ -5,11 +5,9 @@
     received   one that is arriving from the leader
     held       replaced ones that stay readable, so that their transfer to another server can finish
 
-A snapshot consists of *chunks*, which are stored under a number of their own, its *series*. The chunks of `made` and
-`received` are *staged*: they are stored over several transactions, and have no effect until their snapshot is put in
-force. When any snapshot is put in force, both stagings end, except that `received` goes on if its index is later. A
-restart ends `made` but not `received`, so that a long transfer can continue. The chunks of any series that is no longer
-needed are *garbage*, which later transactions delete a few at a time.
+The chunks of `made` and `received` are staged. When any snapshot is put in force, both stagings end, except that
+`received` goes on if its index is later. A restart ends `made` but not `received`, so that a long transfer can
+continue.
 
 A transaction changes a copy of `SnapshotSet`. The caller passes that copy to `adopt` once the transaction is on disk,
 so a transaction that is rolled back leaves no trace here.

@@ -1,13 +1,12 @@
 """The three tables in raft.db that hold snapshots.
 
-    chunks     the *chunks*, or pieces, of all snapshots
-    snapshot   one row that describes the snapshot *in force*, which replaces the beginning of the log
+    chunks     the chunks of all snapshots
+    snapshot   one row that describes the snapshot in force, which replaces the beginning of the log
     arriving   one row that says how much of a leader's snapshot has arrived, so that a restart can resume the transfer
 
-Every snapshot gets a new number, its *series*, so the chunks of an unfinished snapshot never mix with those in force. A
-chunk's id, called its `chunk_id` below, is (series << 20) + its number. So each snapshot is one range of ids, and
-putting it in force changes only the row in `snapshot`. The chunks of a series that the caller no longer needs are
-*garbage*. They are deleted a few at a time, because deleting a large snapshot at once would block the server.
+Every snapshot gets a new series, so the chunks of an unfinished snapshot never mix with those in force. A chunk's id is
+(series << 20) + its number. So each snapshot is one range of ids, and putting it in force changes only the row in
+`snapshot`. Garbage is deleted a few chunks at a time, because deleting a large snapshot at once would block the server.
 """
 
 import sqlite3
@@ -99,7 +98,7 @@ class SnapshotTable:
         if number >= CHUNKS_MAX:
             raise InvalidWriteError(f"a snapshot has at most {CHUNKS_MAX} chunks")
         chunk_id = (series << _SERIES_SHIFT) + number
-        # The checksum covers the id, so that a chunk in the wrong place counts as damaged. The 0 stands where a log
+        # The checksum covers the id, so that a chunk under the wrong id counts as damaged. The 0 stands where a log
         # entry has its term.
         self._connection.execute(
             "INSERT INTO chunks (id, crc, data) VALUES (?, ?, ?)", (chunk_id, data_checksum(chunk_id, 0, chunk), chunk)
@@ -115,7 +114,7 @@ class SnapshotTable:
         )
 
     def put_arriving(self, staging: StagedChunks) -> None:
-        """Record how much of a leader's snapshot has arrived. A staging without a source removes that record."""
+        """Record how much of a leader's snapshot has arrived. A staging without a source removes that row."""
         source = staging.source
         if source is None:
             self._connection.execute("DELETE FROM arriving")

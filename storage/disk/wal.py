@@ -3,8 +3,7 @@
 SQLite assumes that nobody else touches either file. This module detects such changes before they cost an acknowledged
 write, whether they happen while the files are open or between two starts.
 
-A *checkpoint* copies, or *folds*, the log into the database. SQLite then restarts the log, and the *generation* counts
-these restarts. It is stored in the database's first page as the schema_version, which has no other use here. The first
+The generation is stored in the database's first page as the schema_version, which has no other use here. The first
 transaction of each log writes the new generation, so that number is only in the log until the next checkpoint:
 
     after a checkpoint        the database has 7, and the log has nothing new
@@ -14,10 +13,10 @@ transaction of each log writes the new generation, so that number is only in the
 This allows three checks:
 
 - A database belongs to a log if it has the log's generation or the previous generation.
-- After the first transaction of a log, its generation is written straight into a spare field of the database's header,
-  the *mark*. A database whose mark is ahead of its generation has lost its log, as a copy of the file alone has.
-- The latest generation is also written to a small file, the *note* (`raft.db-generation`), which stays until the files
-  are closed properly. If the database and its log do not reach the note's generation, an older database was put back.
+- After the first transaction of a log, its generation is written straight into a spare field of the database's header
+  (`mark`). A database whose mark is ahead of its generation has lost its log, as a copy of the file alone has.
+- The latest generation is also written to a note, the small file `raft.db-generation`, which stays until the files are
+  closed properly. If the database and its log do not reach the note's generation, an older database was put back.
 
 The mark bypasses SQLite, so the log's copy of the first page lacks it. Any checkpoint therefore erases it, also that of
 a release which knows nothing of marks. It is written only once the log and its name are on the disk, so a power failure
@@ -25,7 +24,7 @@ cannot leave a mark without its log. Neither the mark nor the note is synced. Th
 failure they may be old or missing, and then fewer faults are detected.
 
 `check_wal` reads a log before SQLite opens it, and `FilePair` watches both files while they are open. A log consists of
-*frames*, each with one page. Its header has two *salts*, which change at each restart and which every frame
+*WAL frames*, each with one page. Its header has two *salts*, which change at each restart and which every frame
 repeats. So frames with other salts are left over from before. Each frame's checksum continues that of the frame before
 it.
 """
@@ -96,8 +95,8 @@ def check_wal(database: Path) -> None:
     transaction behind it would vanish in silence.
 
     The two can be told apart, because each commit is on the disk before the next transaction's first frame is written.
-    A transaction ends in a *commit frame*, and a frame *continues* another if its checksum builds on that frame's. So
-    if a frame continues a commit frame at or behind the damage, the damaged transaction was once whole on the disk.
+    A transaction ends in a frame that is marked as its commit. So if a frame's checksum continues that of a commit
+    frame at or behind the damage, the damaged transaction was once whole on the disk.
 
     Other frames behind the damage prove nothing. A large transaction is written to the log before it ends, and if it is
     rolled back, its frames stay until others take their places. Damage to the very last transaction looks like a crash

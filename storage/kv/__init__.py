@@ -12,8 +12,21 @@ These files import the folders. Each folder imports only those below it:
 - state/: stored values, indexes, claims, leases, deadlines and history
 - messages/: commands, queries and results, which clients import too
 
-A *stored value* is a key's value with its revisions, lease and deadline. The *history* has the latest changes, back to
-the revision that is its *floor*. *Tombstones* roughly remember the removals before that. A key is *overdue* from its
-deadline until a step removes it, and a *cutoff* is the time up to which reads hide such keys. `Keyspace.sweeps` lists
-the large deletes in progress. A *section* of a snapshot is a length followed by MessagePack.
+These folders share some terms, and messages/ has those of indexes and queues:
+
+- A *stored value* is the bytes that the store keeps for a key: a *head* with its revisions, lease and deadline,
+  followed by its value.
+- A *span* is a range of keys as bytes, from its start up to but without its end.
+- The store has two clocks, which both come with each entry of the log. Keys expire by the *wall time*, which is the
+  time of day. Leases end by the *log's time*, which stands still while the cluster cannot commit.
+- A *step* is as much of a long piece of work as one entry of the log does. `Keyspace.sweeps` lists the large deletes
+  that have steps left, and `Keyspace.swept` their latest steps.
+- The *cutoff* (`Keyspace.overdue_ms`) is the time up to which deadlines count as passed, or 0 if no key is overdue.
+  `Keyspace.stored_values` still has the overdue keys, whereas `Keyspace.stored` and `Keyspace.visible` hide them.
+- The *floor* is the oldest revision at which a server's history can show the store. *Tombstones* roughly remember the
+  removals before that.
+- A *view* is a map that shows the stored values of one revision. A frozen view is a cheap copy, with which a read of
+  several requests goes on after the history has dropped its revision.
+
+Old logs are replayed by their own rules, so a rule that has changed depends on the level (storage/levels.py).
 """

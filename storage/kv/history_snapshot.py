@@ -3,17 +3,16 @@
 The history is the store's latest changes, in chunks of consecutive changes. In a snapshot, each chunk has the length of
 its head, the head in MessagePack, and then the stored value that each of its changes has replaced.
 
-The stored value *after* a change is not written, because it is either the stored value before that key's next change,
-or the key's present stored value. For example, if a key had the values 1, 2 and 3, the history holds 1 and 2, and the
-store holds 3. So each value is written once, and is in memory once after loading.
+The stored value after a change is not written, because it is either the one before that key's next change, or the key's
+present one. For example, if a key had the values 1, 2 and 3, the history holds 1 and 2, and the store holds 3. So each
+value is written once, and is in memory once after loading.
 
 The loader still has to know which changes were removals. From level 6 on the head lists them. For an older head, the
 loader works them out by looking up the keys in the store.
 
-A snapshot may leave out the oldest chunks, for example if they are full of deleted data. Its history then begins at a
-later revision, which is called its *floor*. Only *tombstones* remain of those chunks: a rough stored value of the keys
-that they have removed, by which a server can still tell that a watch has missed nothing. The snapshot's footer has
-both.
+A snapshot may leave out the oldest chunks, for example if they are full of deleted data. Its history then has a later
+floor. Only tombstones remain of those chunks, by which a server can still tell that a watch has missed nothing. The
+snapshot's footer has both.
 """
 
 from collections import deque

@@ -4,8 +4,8 @@ The gateway checks the keys that a request names. But the end of a lease removes
 the store knows which keys a lease has at that moment. So the gateway sends the client's rights along (`Limited`), and
 the store decides when it applies the command.
 
-A lease's *owner* is the limited client that it was granted to. A lease is a client's *own* if that client's prefixes
-cover the owner's. If the store knows no owner, the lease's id decides (`owner_prefix_of`).
+A lease counts as a client's own if that client's prefixes cover those of the lease's `owner`, the limited client that
+it was granted to. If the store knows no owner, the lease's id decides (`owner_prefix_of`).
 
 1. A client sees, renews and puts keys on its own leases, and on those whose keys are all within its prefixes.
 2. A key on another's lease must be within the owner's prefixes too, or the owner could no longer revoke the lease.

@@ -7,12 +7,12 @@ its store as at level 4 (storage/backup/restorable_machine.py). None of these by
 Every format begins with its name and a header of counts, and ends with a CRC-32 of all its bytes. In between, it has:
 
 - QKV3 (level 1): the stored values, the latest changes one by one, and a `_Qkv3Footer`. Each key is written as its
-  text, and the stored values are in the order of those texts. A key that is not UTF-8 is *spelled* with escapes in its
+  text, and the stored values are in the order of those texts. A key that is not UTF-8 is spelled with escapes in its
   text (messages/keys.py), so the texts can sort differently from the keys.
 - QKV4 (level 2): the same with keys as bytes, and with a `BaseFooter`.
-- QKV5, QKV6 and QKV7 (levels 3 to 7): the stored values, the history in history chunks, and a footer, as today. But the
-  lists of leases, large deletes and indexes are in the footer, while today's format has them in front. Only their
-  writer is here, because `read_snapshot` reads them as it reads today's format.
+- QKV5, QKV6 and QKV7 (levels 3 to 7): the stored values, the history chunks, and a footer, as today. But the lists of
+  leases, large deletes and indexes are in the footer, while today's format has them in front. Only their writer is
+  here, because `read_snapshot` reads them as it reads today's format.
 
 A writer is no generator. It takes hold of the state at once, and returns an iterator that encodes that state later,
 piece by piece, while the store goes on changing.

@@ -41,7 +41,7 @@ HEADER: Final = Struct(">QQI")
 """Follows the magic: the store's revision, the number of keys, and the number of history chunks in the history. QKV3
 and QKV4 have the number of changes there."""
 SECTION_LENGTH: Final = Struct(">I")
-"""A *section* is a length, followed by so many bytes of MessagePack."""
+"""The length in front of a section."""
 _PAIR_LENGTHS: Final = Struct(">II")
 
 

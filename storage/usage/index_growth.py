@@ -1,6 +1,6 @@
 """Estimates the size of indexes before they are built, from a sample of their rows.
 
-A program creates an index by writing its *definition* to a key in an `~index/` folder. That command is tiny, but the
+A program creates an index by writing its definition to a key in an `~index/` folder. That command is tiny, but the
 index may need much memory. So before the leader appends the command, it checks that there is room for the new indexes
 (`new_indexes`), and for the rest of those that are being built (`unbuilt_index_bytes`).
 

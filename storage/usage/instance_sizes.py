@@ -3,10 +3,8 @@
 The survey of tables (sizes.py) reads a sample, which says little about one instance among thousands. So this survey
 visits all the data in its range, and still unpacks little of it, because the keys of an instance are adjacent.
 
-The store's map consists of *segments*. A segment has compressed *pages*, and a dict of recently written *hot* pairs. A
-key that a page still holds, although it was replaced or deleted since, is *stale*. A segment or a page that lies within
-one instance counts as a whole. A page is unpacked only if an instance ends in it, or if its segment has stale keys and
-is not within one instance.
+A map segment or a page that lies within one instance counts as a whole. A page is unpacked only if an instance ends in
+it, or if its segment has stale keys and is not within one instance.
 
 A `Piece` is some pairs of one instance: one of their keys, their number and their size. Sizes are memory or, with
 `for_quota`, the uncompressed bytes that the quota counts. Deadlines and leases are left out, because they are not
@@ -71,8 +69,8 @@ class InstanceSurvey:
             self._forget_smaller()
             yield
         if not self._for_quota:
-            # In memory, the small and idle indexes are *closed*: each is one value of a shared map, and `sizes` has
-            # left them out. Every ready index has a pair in that map, so this walk adds the overhead of each.
+            # `sizes` has left the closed indexes out. Every ready index has a pair in their shared map, so this walk
+            # adds the overhead of each.
             overhead = keys.indexes.overhead_bytes()
             for pieces in _InstanceWalk(keys.indexes.closed).between(self._start, self._end):
                 for key, pairs, size in pieces:

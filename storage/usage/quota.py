@@ -8,8 +8,8 @@ The command is replaced and not dropped, because that uses up its number in the 
 applied, the client gets that copy's result. Otherwise, no late copy can be applied after the client has heard of the
 refusal. The other commands of the request go on.
 
-An *envelope* is what the log holds: a byte for the kind, followed by one command (RAW), a session's commands (SESSION),
-or a step of a restore of the whole store (RESTORE). The leader's check of the memory uses `without` too.
+An envelope in the log has one command (RAW), a session's commands (SESSION), or a step of a restore of the whole store
+(RESTORE). The leader's check of the memory uses `without` too.
 """
 
 from collections.abc import Callable
@@ -34,7 +34,7 @@ _log = logger("quorate.storage")
 
 
 class Quota:
-    """One server's quota. `limit` is in bytes, and 0 for none. The *alarm* is on while `is_full`."""
+    """One server's quota. `limit` is in bytes, and 0 for none. Its alarm is on while `is_full`."""
 
     def __init__(self, limit: int) -> None:
         self.limit = limit

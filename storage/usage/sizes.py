@@ -3,22 +3,18 @@
 The budget counts memory after compression, while the quota counts plain bytes. `SizeEstimate` adds up the totals, and
 `MapWalk` measures one sorted map, such as the store's stored values, without unpacking most of it.
 
-A sorted map consists of *segments*, each for a range of keys. A segment has its recently written *pairs* of key and
-value in the dict `hot`, and the others in compressed *pages*. `stale` has the keys that were replaced or deleted, but
-are still in a page. A *large* page holds a single large pair.
-
-A segment that lies within one table is counted from the sizes of its pages. The other, *mixed* segments have to be
-read, so they are sampled if there are many. A sampled pair or page stands for all those that were not read. For
+A map segment that lies within one table is counted from the sizes of its pages. The other segments are mixed and have
+to be read, so they are sampled if there are many. A sampled pair or page stands for all those that were not read. For
 example, if it had a chance of 1 in 20 to be read, it counts 20 times.
 
 `SizeEstimate.steps` is a generator that yields after each segment, so that the server can do other work in between. The
 store may change meanwhile, which is accepted because a frozen view would make writes copy their segments.
 
-A key's *place* is the match of the regular expression `match_table`, and says to which table the key counts:
+`path` is a key's match of the regular expression `match_table`, and says to which table the key counts:
 - A row has the groups `class` and `table`, and a plain field has only `class`.
 - A key in a `folder` beside a table, such as `~index` or `~queue`, has that table's name in `served`. `state` is the
-  next segment, such as "/delayed/", or "/last" for the id of a topic's last message.
-- A key outside of all classes has `segment`, which is its first segment.
+  next part of the key, such as "/delayed/", or "/last" for the id of a topic's last message.
+- A key outside of all classes has `segment`, which is the part up to its first slash.
 """
 
 import re
@@ -102,8 +98,7 @@ class SizeEstimate:
     def _other_memory(self, keys: Keyspace) -> Iterator[None]:
         """Count the closed indexes, the timers of deadlines, and the keys that leases hold.
 
-        A *closed* index is a small one that is not in use, and is kept as one value of a shared map. A timer's key is a
-        deadline followed by the store's key.
+        A timer's key is a deadline followed by the store's key.
         """
         overhead = keys.indexes.overhead_bytes()
         for pieces in MapWalk(keys.indexes.closed):

@@ -12,4 +12,8 @@
 - one_server.py: for the command line, asking one server once
 - connection.py, dealer.py, frames.py, errors.py: what they are made of
 - traced.py: spans of OpenTelemetry
+
+The *own server* is a server on the client's host. After it has failed a request, a circuit breaker keeps calls away
+from it until it has answered a *probe*, which is a read for which no caller waits. A call's *promise* is the object
+that the client completes with the answer, as it would a future.
 """

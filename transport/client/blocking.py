@@ -4,16 +4,15 @@ Threads share its connections and its session.  The loop runs from the first cal
 program, or the last reference to the client is gone.
 
 `BlockingClient` is what a program calls. In each process it creates a `ClientThread`, which holds an asyncio `Client`
-and its `EnteredLoop`. A calling thread *enters* that loop, which means that it takes the loop's lock and begins the
-call itself. It then blocks on a `BlockingResult`. That is the call's *promise*: the object that the asyncio client
-completes with the answer, as it would a future.
+and its `EnteredLoop`. A calling thread enters that loop and begins the call itself (entered_loop.py). It then blocks on
+the call's promise, a `BlockingResult`.
 
 Three things complicate this:
 - A signal's handler can raise an exception, such as KeyboardInterrupt, anywhere in a thread that has entered. The
   client's state may then be half changed, so `_give_up` has the client repair that state and open a new session.
 - A forked child has no loop thread. `tell_forks(x)` has `x.forked()` called in the child, which starts afresh.
-- If a server runs on this host, a thread can bypass the loop and use that server's Unix socket, the *local socket*
-  (`client._local`, see local_route.py). If that fails, the call goes through the loop to a server's port.
+- If a server runs on this host, a thread can bypass the loop and use that server's local socket (`client._local`, see
+  local_route.py). If that fails, the call goes through the loop to a server's port.
 """
 
 import asyncio

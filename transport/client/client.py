@@ -8,8 +8,8 @@ To follow a call, start at `_ask`, which makes a `Call` and a future for its ans
 can take a shortcut such as a read from a server on this host. `_pump` sends the queue to the best server, with several
 calls in one request. `_on_answer` resolves the futures, and `_tick` enforces the deadlines.
 
-The queue is `_calls`, and `_servers` has the connections, which are called *links*. A call is *lone* if calls come one
-at a time, so that it has no other to share a request with. The *own server* is a server on this host.
+The queue is `_calls`, and `_servers` has the links. A call is *lone* if calls come one at a time, so that it has no
+other to share a request with.
 
 Each shortcut has an object of its own:
 - `_own_reads` sends calls of the kind OWN to the own server's port. Their result is None if that server fails.
@@ -356,7 +356,7 @@ class Client:
         elif (call.op == STALE and self._asks_own_server(call)) or (call.via and self._goes_via(call)):
             pass  # One of these two methods has taken the call.
         elif call.op != LINEARIZABLE or not self._calls.is_read_lone or not self._asks_quorum(call):
-            # Only a lone call is sent at once. Otherwise `_pump` runs in the loop's next turn, and sends a batch.
+            # Only a lone call is sent at once. Otherwise `_pump` runs in the loop's next pass, and sends a batch.
             has_company = self._pump_due or not self._calls.is_lone
             self._calls.add(call)
             if not has_company:
@@ -528,7 +528,7 @@ class Client:
         self._servers.start_over()
 
     def _use_key(self, key: ClusterKey | None) -> None:
-        """Make this the client's key. A limited key's *grant* names its rights, and goes with each request."""
+        """Make this the client's key. A limited key's grant goes with each request."""
         self._key = key
         self._offered_key: ClusterKey | None = None
         """What the key file held when `_key` was last refused. It replaces `_key` once a server accepts it."""
@@ -542,8 +542,7 @@ class Client:
     def _next_key(self, refused: ClusterKey | None) -> ClusterKey | None:
         """The key for a link's next connection. refused: the key of its last handshake, if that has failed.
 
-        After `_key` is refused, the link tries its *successor*, which is what the key file holds now. While both are
-        refused, they take turns.
+        After `_key` is refused, the link tries what the key file holds now. While both are refused, they take turns.
         """
         if refused is not None and refused == self._key:
             self._offered_key = self._held_key.successor(refused)

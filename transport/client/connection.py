@@ -1,8 +1,8 @@
 """One connection of an asyncio client to one server.  client.py has a `ClientLink` for each server that it uses.
 
-A link has two ZeroMQ sockets: a DEALER for requests and answers, and a *monitor*, on which ZeroMQ reports that the
-connection has opened or ended.  The event loop watches the descriptors of both.  Such a descriptor signals only once
-for any number of messages, and a send may use up that signal, so the link also looks for answers after each send.
+A link has two ZeroMQ sockets: a DEALER for requests and answers, and its monitor. The event loop watches the
+descriptors of both. Such a descriptor signals only once for any number of messages, and a send may use up that signal,
+so the link also looks for answers after each send.
 
 The link's states follow from the monitor's events. OPENED says that TCP has connected, and CONNECTED that the handshake
 has succeeded, which sets `is_up`. After DISCONNECTED, the link pauses (`_reconnect`), and then connects again

@@ -1,8 +1,8 @@
 """Makes the ZeroMQ context and socket of a client, and turns failed handshakes into error messages.
 
 ZeroMQ repeats a failed handshake for ever and in silence, so a user with a wrong key would only see a time-out. So each
-socket has a *monitor*, which is a second socket on which ZeroMQ reports the events of the connection. The asyncio
-client (connection.py) and the command line's client (one_server.py) both use this module.
+socket has a monitor. The asyncio client (connection.py) and the command line's client (one_server.py) both use this
+module.
 
 The servers' sockets are made in transport/links/sockets.py. Their options differ, and that module imports an event
 loop, which the command line does without.

@@ -193,7 +193,7 @@ class RestingLoop(EnteredLoop):
     """The loop in uWSGI's master, which must have no thread when it forks (transport/system/forks.py).
 
     The loop has a thread only while it is needed: while a caller waits for a signal or a future, or while `is_busy()`,
-    as during a lock's renewals. Otherwise the loop *rests*, and keeps its sockets and timers. `_resume` starts a new
+    as during a lock's renewals. Otherwise the loop rests, and keeps its sockets and timers. `_resume` starts a new
     thread for it, and `rest` ends that thread. Once the process is no longer the master, the thread stays.
     """
 

@@ -1,9 +1,8 @@
 """A client's frames: encoding a request and decoding its response.
 
-A request goes to the server's gateway actor as an *ask*, which is a message that expects a reply. Its header has the
-request's id in the field `ask`. If the gateway cannot answer, because it is not running, its mailbox is full or it
-crashes, the server sends an `ErrorReply` in its place, whose header has that id negated. `decode_answer` turns that
-into an ordinary `Response`.
+A request goes to the server's gateway actor as an ask. Its header has the request's id in the field `ask`. If the
+gateway cannot answer, because it is not running, its mailbox is full or it crashes, the server sends an `ErrorReply` in
+its place, whose header has that id negated. `decode_answer` turns that into an ordinary `Response`.
 """
 
 from transport.frozen_texts import IN_DOUBT, NOTHING_CHANGED

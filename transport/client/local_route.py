@@ -4,12 +4,12 @@ An ordinary call from a thread goes through the client's event loop, and travels
 the local socket, the calling thread sends the request and waits for the answer by itself. A task uses the socket only
 for reads of the server's own copy, and lets its event loop do the waiting.
 
-To use the socket, `LocalRoute` first asks the server's port for a *ticket*, which has the socket's name and a secret.
-`ConnectionPool` then opens connections as threads need them. On each, both sides prove that they know the secret.
+To use the socket, `LocalRoute` first asks the server's port for a ticket. `ConnectionPool` then opens connections as
+threads need them. On each, both sides prove that they know the ticket's secret.
 
-A request is sent only once. If it gets no result, it goes to the port, and a command keeps its number in the session.
-A circuit breaker (own_server.py) then keeps calls off the socket until the server has answered a *probe*, which is an
-empty read through the port.
+A request is sent only once. If it gets no result, it goes to the port, and a command keeps its number in the session. A
+circuit breaker (own_server.py) then keeps calls off the socket until the server has answered an empty probe through the
+port.
 
 A connection carries one request at a time, and returns to the pool only with its whole answer read. So an interrupt
 leaves no answer for another call to find. An `until` is a deadline on the clock `monotonic`.
@@ -100,7 +100,7 @@ class ConnectionPool:
         self._idle: list[UnixSocket] = []
         self._open: set[ref[UnixSocket]] = set()
         """All connections, whether idle or in use. The references are weak, so that a connection which an interrupted
-        caller has dropped frees its place.
+        caller has dropped frees its slot.
         """
         self._is_closed = False
         self._grows_from = 0.0

@@ -3,8 +3,8 @@
 servers.py looks the host names up, asks every address for its `status`, and lets this module choose. Each later request
 has the chosen cluster's id, so a server of another cluster refuses it. Below, `answers` are the statuses by address.
 
-A cluster always has an *id*, and may have a *name* that its operator has given it. A restore or a recovery changes the
-id but keeps the name. So the name says which cluster is meant, also across such a change.
+A cluster always has an id, and its operator may have given it a name. A restore or a recovery changes the id but keeps
+the name. So the name says which cluster is meant, also across such a change.
 """
 
 import time

@@ -2,8 +2,8 @@
 
 It never sends a request twice. It imports no event loop, because a shell command has 0.3 s from start to end.
 
-Most of this file finds out quickly why a connection fails, which ZeroMQ does not say. The socket's *monitor* reports
-the outcome of each handshake, and a plain TCP connect shows whether anything listens at the address.
+Most of this file finds out quickly why a connection fails, which ZeroMQ does not say. The socket's monitor reports the
+outcome of each handshake, and a plain TCP connect shows whether anything listens at the address.
 """
 
 import os

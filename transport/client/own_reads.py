@@ -1,11 +1,10 @@
-"""Reads through the port of the *own server*, which is a server on the client's host that own_server.py has chosen.
+"""Reads through the port of the own server, which own_server.py has chosen.
 
 A read is sent only once. If it is refused or late, its result is None, and the caller asks the leader. These reads
 bypass the queue of requests.py, because their refusals must not pause other calls or make the client doubt the leader.
 
-After such a failure, a circuit breaker ends all reads with None at once, until the server has answered a *probe*. A
-probe is a copy of a caller's read, for which nobody waits. It is linearizable, so its answer also shows that the server
-is in touch with the leader.
+After such a failure, a circuit breaker ends all reads with None at once, until the server has answered a probe, for
+which we copy a caller's read. It is linearizable, so its answer also shows that the server is in touch with the leader.
 """
 
 from typing import Final, NamedTuple

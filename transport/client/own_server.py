@@ -1,7 +1,7 @@
 """Decides whether a client uses the server on its own host, and when it probes that server.
 
-That server is only a short cut. After it has failed a request, calls go to the leader until it answers a *probe*, for
-which no caller waits. So a server that is dead, paused or cut off delays only the calls that were already sent.
+That server is only a short cut. After it has failed a request, calls go to the leader until it answers a probe. So a
+server that is dead, paused or cut off delays only the calls that were already sent.
 
 There are three routes to the server: own_reads.py, stale_reads.py and the Unix socket of local_route.py. Each has its
 own `CircuitBreaker`, because the routes fail separately. For example, a client that cannot open the local socket can

@@ -1,9 +1,9 @@
 """Makes a lone linearizable read in one round trip, by asking the leader and enough followers at the same time.
 
 A leader usually has to confirm with a majority that it still leads, before it answers a read. Here the client collects
-that evidence itself: each server reports its term in an *attestation*, and the leader also sends the value. If a
-majority is still in the leader's term, no later leader was elected before the read began, so the value is up to date.
-transport/protocol.py has the whole argument.
+that evidence itself: each server sends an attestation, and the leader also sends the value. If a majority is still in
+the leader's term, no later leader was elected before the read began, so the value is up to date. transport/protocol.py
+has the whole argument.
 
 Only a read that comes alone goes this way, because the leader confirms many reads at once more cheaply. Reads on a slow
 link do not go this way either, because `PATIENCE_S` would run out while the value is still on its way.

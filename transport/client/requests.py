@@ -1,7 +1,7 @@
 """Keeps a client's calls until they are answered: it numbers them, batches them, retries them, and times them out.
 
-A *call* is one command, one query, or one *question*, which is any other operation, such as `status` or a watch. A
-*request* is one frame to a server, and may carry many commands or many queries. Each sending of a call is an *attempt*.
+A `Call` is one command, one query, or one *question*, which is any other operation, such as `status` or a watch. A
+request is one frame to a server, and may carry many commands or many queries. A call may need several attempts.
 
 This module has no socket and reads no clock. client.py drives `PendingCalls`: it `add`s each call, calls `flush` to
 send what is queued, passes each response to `answered`, and calls `expire` from a timer. For example, if a program puts
@@ -214,8 +214,8 @@ class Promise(Protocol):
 class Call(msgspec.Struct, eq=False):
     """One command, one query, or one question.
 
-    op: the call's *kind*. That is COMMANDS or SESSION_COMMANDS for a command, the consistency for a query, ATTESTED for
-    one server's share in a read of quorum_reads.py, and the operation's name for a question.
+    op: COMMANDS or SESSION_COMMANDS for a command, the consistency for a query, ATTESTED for one server's share in a
+    read of quorum_reads.py, and the operation's name for a question.
     body: the command, the query, or the operation's arguments, as `checked_body` returns them.
     promise: gets the answer or the error.
     for_store: whether the body is meant for the key-value store, and not for a program's own state machine.

@@ -1,13 +1,13 @@
 """Finds the servers of a client's cluster, and chooses the server that gets its calls.
 
-A client starts with the addresses that it was given, which are its *seeds*. It asks a server for the cluster's members,
-connects to them too, and prefers the leader. It asks again every few seconds, and whenever a server fails.
+A client starts with the addresses of its seeds. It asks a server for the cluster's members, connects to them too, and
+prefers the leader. It asks again every few seconds, and whenever a server fails.
 
 A seed is often not the address that its server advertises. For example, a server that binds 0.0.0.0 is 127.0.0.1 to the
-programs on its host. The client then has two connections, or *links*, to that server. Each has its own `address`, and
-both have the same `advertised`. `_address_for` chooses one of them to stand for the server in `leader`, `followers` and
-`on_this_host`, so you can compare those. But calls for the leader or a quorum take the link that `route_to` returns,
-which is the advertised one if it works.
+programs on its host. The client then has two links to that server. Each has its own `address`, and both have the same
+`advertised`. `_address_for` chooses one of them to stand for the server in `leader`, `followers` and `on_this_host`, so
+you can compare those. But calls for the leader or a quorum take the link that `route_to` returns, which is the
+advertised one if it works.
 
 Once a client knows the id of its cluster, it names that id in every request, and servers of other clusters refuse those
 requests. Until then, the `origin` of its calls is `CLIENT`. Most clients belong to the first cluster that answers. A
@@ -15,10 +15,10 @@ process without a server of its own instead searches its seeds for the cluster t
 
 So `update`, which the client calls in a loop, has two modes. Without `_expected`, it only refreshes the members
 (`_refresh`). With `_expected`, it also searches the seeds whenever no server knows a leader (`_keep_to`). Either mode
-may find a *successor*, which is a cluster that a restore or a recovery has put in the place of the client's.
+may find a successor of the client's cluster, after a restore or a recovery.
 
-A server is *stalled* if it has owed an answer for `STALL_S`, as a paused process does. The other servers are then asked
-who leads, and the stalled server's overdue calls go to that leader.
+If a server has owed an answer for `STALL_S`, as a paused process does, the other servers are asked who leads, and the
+stalled server's overdue calls go to that leader.
 """
 
 import asyncio

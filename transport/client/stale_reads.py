@@ -1,10 +1,10 @@
 """Sends stale reads to the server on the client's own host, while own_server.py allows that.
 
-If that server refuses a read, answers late or has an old copy, the read takes the *usual way* instead,
-which means that it is added to the client's `PendingCalls` (requests.py).
+If that server refuses a read, answers late or has an old copy, the read goes the usual way, through the client's
+`PendingCalls` (requests.py).
 
-A circuit breaker then keeps further reads away from that server. Now and then, a read is sent to it as well as the
-usual way. That copy is a *probe*, and a good answer to it brings the server back into use.
+A circuit breaker then keeps further reads away from that server. Now and then, a read is also sent to it as a probe,
+and a good answer brings the server back into use.
 """
 
 from contextlib import suppress

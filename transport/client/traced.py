@@ -1,7 +1,7 @@
 """Gives each call of a client an OpenTelemetry span, which covers all its attempts.
 
-A call ends when its *promise*, which is like a future, gets a result or an error. So `trace` wraps the promise in one
-that also ends the span. This module is imported only if requests are traced.
+A call ends when its promise gets a result or an error. So `trace` wraps the promise in one that also ends the span.
+This module is imported only if requests are traced.
 """
 
 from typing import Any, Final

@@ -5,9 +5,9 @@ accepts, and leads each connection to the listener with the right key. At each c
 ZeroMQ cannot hand one over. The port stays open all the while: peers are back a moment later, and none takes the server
 for dead.
 
-A `Listener` is a ROUTER socket with one key. A client is known by its *routing id*, to which its listener adds one
-byte, the *suffix*. By that byte, `Acceptor` finds the listener for a reply. ZeroMQ asks the `ZapHandler` in each
-handshake whether to let the caller in.
+A `Listener` is a ROUTER socket with one key. A client is known by its routing id, to which its listener adds one byte
+(`suffix`). By that byte, `Acceptor` finds the listener for a reply. ZeroMQ asks the `ZapHandler` in each handshake
+whether to let the caller in.
 """
 
 import asyncio

@@ -3,11 +3,11 @@
 ZeroMQ's own limit on its queues can abort the process (sockets.py), so those queues are unbounded. Backpressure acts
 one step earlier: a socket filter makes the kernel discard a connection's packets. TCP resends them, so nothing is lost.
 
-It has a thread, as the loop may be blocked. While the listener keeps up, that thread only looks at a flag.
-The listener is *behind* if it has not emptied ZeroMQ's queues for two checks. A connection's *lead* is the bytes that
-ZeroMQ has read from it, but that the listener has not taken yet. A client whose lead grows by `ahead_bytes_max` is
-*held* by a filter. If the process grows too much, all clients are held. Other servers never are. Every client is
-released as soon as the listener has caught up.
+It has a thread, as the loop may be blocked. While the listener keeps up, that thread only looks at a flag. The listener
+counts as behind if it has not emptied ZeroMQ's queues for two checks. A connection's *lead* is the bytes that ZeroMQ
+has read from it, but that the listener has not taken yet. A client whose lead grows by `ahead_bytes_max` is held back
+by a filter. If the process grows too much, all clients are held. Other servers never are. Every client is released as
+soon as the listener has caught up.
 
 Descriptors are reused, so a socket is identified by its inode. `prepare_close` uses a filter for another purpose: it
 keeps a reset from aborting the process while a socket closes.

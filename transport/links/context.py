@@ -1,4 +1,4 @@
-"""What the links of a server share: its place on the network, counts of dropped frames, and cuts made for tests."""
+"""What the links of a server share: its settings, counts of dropped frames, and cuts made for tests."""
 
 import logging
 from collections import Counter
@@ -13,7 +13,7 @@ from transport.telemetry.logs import Rate, logger
 
 @frozen
 class LinkConfig:
-    """A server's place on the network.
+    """Where a server listens, and with which keys.
 
     bind: where it listens.
     advertise: where others reach it; port 0 stands for the port that `bind` got.

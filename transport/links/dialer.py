@@ -7,10 +7,10 @@ take longer.
 During a rotation of the key, a peer that was off may know only one of the two keys. If it turns one away, the other is
 tried at once. If it turns both away, they are tried alternately, ever more seldom.
 
-There are up to two links to each server, one for each *lane*. The urgent lane carries heartbeats, votes and gossip, and
-the bulk lane carries log entries and snapshots. If only the bulk link breaks, the network may be losing large packets.
+There are up to two links to each server, one for each lane. If only the bulk link breaks, the network may be losing
+large packets.
 
-The key that the `Ring` prefers is the *used* key, and the other key of a rotation is the *spare*. `Drops` counts and
+The dialer uses the key that the `Ring` prefers, and keeps the other key of a rotation as a spare. `Drops` counts and
 logs failures by their reason. `Cuts` has the addresses that a test pretends are cut off. A link is DIALING until its
 first handshake has succeeded, and then UP or DOWN.
 

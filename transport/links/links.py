@@ -1,9 +1,8 @@
 """All network traffic of one server, with other servers and with clients, on its one address.
 
-Messages between servers flow in one direction on each connection. A server sends on its own outgoing *links*
-(dialer.py), and receives at its port (acceptor.py, listener.py), where it also answers clients. It has two links to
-each peer, so that gossip, votes and heartbeats do not wait behind entries and snapshots. `Links` joins the two halves.
-Everything runs on the event loop given to `open`, and sending never waits.
+Messages between servers flow in one direction on each connection. A server sends on its own links (dialer.py), and
+receives at its port (acceptor.py, listener.py), where it also answers clients. `Links` joins the two halves. Everything
+runs on the event loop given to `open`, and sending never waits.
 """
 
 import asyncio
@@ -25,7 +24,7 @@ __all__ = ["LinkConfig", "Links", "check_free"]
 
 
 class Links:
-    """A server's place on the network.
+    """A server's presence on the network.
 
     cluster_id(): returns the cluster's id, or "" if there is none yet. It is called for each frame.
     on_frames(arrived): gets the frames that were let in, as many as were read in one go.

@@ -9,11 +9,11 @@ Which address a listener accepts on, and whether it is the only one, is decided 
 
 `_drain` reads the frames. `refusal` decides which of them are let in, and those go to `on_frames` in batches. A
 server's frames are acknowledged, because the sender limits what is unacknowledged (link.py). A client's frames carry a
-*routing id*, which is ZeroMQ's name for its connection, and by which `reply` finds it again.
+routing id, by which `reply` finds it again.
 
-A frame's *user* is what the ZAP handler of sockets.py has said about its connection: whether it has the key of a
+A frame's `user` is what the ZAP handler of sockets.py has said about its connection: whether it has the key of a
 server, a client or a limited client. If a server without keys admits only its own Unix user, the user is a number
-(own_user.py). Each listener also owns a Unix socket for clients on this host (`local`).
+(own_user.py). Each listener also owns a local socket (`local`).
 """
 
 import asyncio
@@ -110,8 +110,8 @@ class Sessions:
     """The sessions of other servers, by connection; the least recently started are forgotten first.
 
     A server says who it is with the first frame of a session. Later frames on that connection are from the same server.
-    Frames carry their place in the session: a gap means that some were lost, as may happen when ZeroMQ reconnects. The
-    sender bounds what is under way by the acknowledgements (link.py).
+    Frames carry their position in the session: a gap means that some were lost, as may happen when ZeroMQ reconnects.
+    The sender bounds what is under way by the acknowledgements (link.py).
     """
 
     def __init__(self, limits: LinkLimits) -> None:
@@ -126,7 +126,7 @@ class Sessions:
         if session is not None and _is_same_session(session.origin, origin):
             session.origin = origin
             return
-        self.known.pop(connection, None)  # An assignment alone would keep the old session's place in the order.
+        self.known.pop(connection, None)  # An assignment alone would keep the old session's position in the order.
         if len(self.known) >= self._limits.sessions_max:
             del self.known[next(iter(self.known))]
         self.known[connection] = PeerSession(origin)

@@ -1,14 +1,13 @@
-"""The server's side of the *local socket*, a Unix socket for clients on its host (transport/local_socket.py).
+"""The server's side of the local socket (transport/local_socket.py).
 
-A client first asks for a *ticket* at the server's TCP port. The ticket has a secret, and a `holder` that says who the
+A client first asks for a ticket at the server's TCP port. The ticket has a secret, and a `holder` that says who the
 client is. The secret is an HMAC of the holder, so the server can check a ticket without storing it. Each `Listener`,
 and so each cluster key, has its own local socket, which opens with its first ticket. So the tickets and connections of
 a key end with that key.
 
-A read goes to Raft's mailbox, and any other request to the gateway's. It carries the *routing id* of the client that
-got the ticket, which names that client's connection to the port. So the actors treat it like that client's requests at
-the port. Each local connection has its own *ask*, which is the number in the header of its requests. A reply has that
-number negated, and so finds its way back here.
+A read goes to Raft's mailbox, and any other request to the gateway's. It carries the routing id with which the client
+got its ticket at the port. So the actors treat it like that client's requests at the port. Each local connection has
+its own number for `ask` in the header of its requests. A reply has that number negated, and so finds its way back here.
 
 If a connection ends, its client uses the port instead.  So closing one is the answer to every limit and every error.
 """

@@ -1,7 +1,7 @@
 """Follows the connections of a listener (listener.py), and counts those that ZeroMQ itself turns away.
 
-ZeroMQ reports accepted and ended connections as *events* on a socket of their own, the *monitor*. Its thread stops
-while the queue of that socket is full, so the events have to be read before a bind and before the monitor is closed.
+ZeroMQ reports accepted and ended connections on the listener's monitor. Its thread stops while the queue of that socket
+is full, so the events have to be read before a bind and before the monitor is closed.
 """
 
 import asyncio
@@ -105,7 +105,8 @@ class ListenerMonitor:
         self._read_events(self._limits.batch_frames)
 
     def _read_events(self, count_max: int) -> bool:
-        """Handle up to `count_max` events, and return whether that was all.  The rest is left for the next turn."""
+        """Handle up to `count_max` events, and return whether that was all. The rest is left for the loop's next
+        pass."""
         for _ in range(count_max):
             if self._events.closed:
                 return True

@@ -2,8 +2,8 @@
 
 The kernel names the owner of a connection, and ZeroMQ says on which descriptor a frame came. But a frame can outlive
 its connection, and the descriptor may then belong to somebody else's. So connections are numbered. ZeroMQ asks the ZAP
-handler before it takes any frame of a connection, and the number in our answer comes back with each frame. The
-*verdict* on a connection is made when it is accepted, and is numbered by the same counter. If the verdict for a frame's
+handler before it takes any frame of a connection, and the number in our answer comes back with each frame. We judge a
+connection when it is accepted, and that verdict is numbered by the same counter. If the verdict for a frame's
 descriptor has a higher number than the frame, it is about a later connection, and the frame is refused.
 
 ZAP is ZeroMQ's protocol for authentication, and its handler is in sockets.py. For example, a connection is accepted on

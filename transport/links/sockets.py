@@ -1,7 +1,7 @@
 """The ZeroMQ sockets of the links with their options, and the handler that says which CURVE key may connect.
 
 CURVE is ZeroMQ's encryption, and ZAP is the protocol by which libzmq asks our handler whether to let a key in. A server
-listens on a ROUTER socket, and a *link* to another server is a DEALER socket.
+listens on a ROUTER socket, and a link to another server is a DEALER socket.
 
 Why each option is set (measured with libzmq 4.3.5):
 

@@ -63,7 +63,7 @@ class WrongKeys:
         self._why = "with another key or no key" if is_secured else "with a key although this server has none"
         self._has_byte_counts = has_byte_counts()
         self._suspects: set[tuple[str, int]] = set()
-        """The callers to blame in the loop's next turn, unless `accepted` clears them before."""
+        """The callers to blame in the loop's next pass, unless `accepted` clears them before."""
         self._unexplained, self._unexplained_at = 0, -inf
         """How many handshakes have lately failed without a greeting, and when the last one did."""
 

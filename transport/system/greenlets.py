@@ -4,7 +4,7 @@ A fork copies one thread, but all greenlets.  So each wait of a client ends with
 waits during a fork goes on in the parent only, as a thread does.
 
 `original` gives code that needs real threads the unpatched library. `make_signal`, `run_apart` and `thread_starter`
-work alike with and without gevent. A *hub* is gevent's event loop in one thread.
+work alike with and without gevent. gevent calls its event loop in one thread a hub.
 """
 
 import os

@@ -1,7 +1,7 @@
 """Reads how much memory this process takes, and how much it may take.
 
 A server has to stop its store from growing before the kernel kills it (actors/raft/memory/). In a container or under
-systemd, the limit is that of a *cgroup*, and counts all processes in the group. Cgroups nest, so there may be several
+systemd, the limit is that of a cgroup, and counts all processes in the group. Cgroups nest, so there may be several
 limits. Without one, the limit is the machine's memory. Memory that the kernel can take back, such as caches of files,
 never counts as used.
 

@@ -307,9 +307,9 @@ _PR_SET_CHILD_SUBREAPER: Final = 36
 class Descendants:
     """Finds all processes below this one, also those whose parents have ended.
 
-    On Linux this process becomes a *subreaper*, which means that the kernel makes it the parent of such an orphan. So
-    none escapes. macOS gives an orphan to process 1, so there it is found only if it was seen before its parent ended.
-    For that, the caller has to call `look` every `look_s` seconds. `find` returns the descendants on both systems.
+    On Linux this process becomes a subreaper, so the kernel makes it the parent of such an orphan, and none escapes.
+    macOS gives an orphan to process 1, so there it is found only if it was seen before its parent ended. For that, the
+    caller has to call `look` every `look_s` seconds. `find` returns the descendants on both systems.
     """
 
     look_s: Final = inf if IS_LINUX else 0.5

@@ -43,7 +43,7 @@ _POLL_S: Final = 0.005
 
 
 class _UnwrittenTexts:
-    """Unwritten texts, each with its place in the order of all writes."""
+    """Unwritten texts, each with its number in the order of all writes."""
 
     def __init__(self) -> None:
         self.texts: deque[tuple[int, bytes]] = deque()

@@ -1,4 +1,4 @@
-"""Unix sockets that need no place in a data directory.  Windows has none."""
+"""Unix sockets that need no file in a data directory. Windows has none."""
 
 import _socket
 import os
@@ -23,7 +23,7 @@ _POLLIN: Final[int] = getattr(select, "POLLIN", 0)
 _POLLOUT: Final[int] = getattr(select, "POLLOUT", 0)
 
 _ABSTRACT: Final = b"\0"
-"""The first byte of an *abstract* name, which exists only in the kernel, and not as a file."""
+"""The first byte of a name that exists only in the kernel, and not as a file."""
 _PEER_CREDENTIALS: Final[int] = getattr(_socket, "SO_PEERCRED", 0)
 """Only Linux has this option. It is needed only for abstract names, which no other system has either."""
 _CREDENTIALS: Final = struct.Struct("iII")

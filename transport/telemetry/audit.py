@@ -22,8 +22,8 @@ AUDIT: Final = "quorate.audit"
 ANONYMOUS: Final = "anonymous"
 VALUE_CHARS_MAX: Final = 200
 
-# The outcomes. A change is *denied* if the caller lacks the right to it, and *refused* if it fails for another reason.
-# The outcome is *unknown* if the change may or may not have been made.
+# The outcomes. A change gets DENIED if the caller lacks the right to it, REFUSED if it fails for another reason, and
+# UNKNOWN if it may or may not have been made.
 OK: Final = "ok"
 DENIED: Final = "denied"
 REFUSED: Final = "refused"
@@ -68,7 +68,7 @@ class AuditedChange(Struct, frozen=True):
 
     @contextmanager
     def logged(self) -> Iterator[None]:
-        """Write the audit line when the block ends.  An exception records REFUSED, and a cancellation UNKNOWN."""
+        """Write the audit line when the `with` block ends. An exception records REFUSED, and a cancellation UNKNOWN."""
         outcome = UNKNOWN
         try:
             yield

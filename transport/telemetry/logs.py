@@ -1,8 +1,8 @@
 """Rules for every line of Quorate's logs: no stored or sent data in it, and no flood of one kind.
 
-1. An exception is logged by its type and its place. Its text may hold a key, a value or a token, as that of
-   `int("secret")` does. The text is logged only if Quorate or the system wrote it, or if the program's own work
-   has raised it and the log is the program's (`with_error_texts`).
+1. An exception is logged by its type and where it was raised. Its text may hold a key, a value or a token, as that of
+   `int("secret")` does. The text is logged only if Quorate or the system wrote it, or if the program's own work has
+   raised it and the log is the program's (`with_error_texts`).
 2. Lines with one format are one kind, unless they name a `kind`. Each kind may have BURST lines at once, and then one
    in PERIOD_S, which says how many were left out. Debug lines are never left out: only those who ask for them get them.
 3. In a program without a handler, no line waits for the reader of stderr.
@@ -238,7 +238,7 @@ def last_resort(record: logging.LogRecord) -> None:
 def _spool_if_unhandled(record: logging.LogRecord) -> bool:
     """A filter that prints the records which neither a handler nor a filter of the program would get.
 
-    Python would write them to stderr directly, which can block. The *spool* writes from a thread instead.
+    Python would write them to stderr directly, which can block. transport/system/spool.py writes from a thread instead.
     """
     found = logging.getLogger(record.name)
     # If this is not the last filter, the program has added one, which has to see the record too.
@@ -277,6 +277,6 @@ def _earlier(error: BaseException) -> BaseException | None:
 
 
 def _where_raised(error: BaseException) -> str:
-    """The place where the exception was raised, if it has a traceback."""
+    """Where the exception was raised, if it has a traceback."""
     frames = extract_tb(error.__traceback__)
     return f" ({Path(frames[-1].filename).name}, line {frames[-1].lineno})" if frames else ""

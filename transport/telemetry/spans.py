@@ -121,7 +121,7 @@ def present() -> Parents:
 
 @contextmanager
 def within(span: Span) -> Iterator[Span]:
-    """In a server: make a span the parent of this task's requests to the gateway, and end it after the block."""
+    """In a server: make a span the parent of this task's requests to the gateway, and end it after the `with` block."""
     token = parents.set(as_parents(span))
     try:
         yield span

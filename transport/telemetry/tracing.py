@@ -1,7 +1,7 @@
 """Whether this process traces requests, and which parent spans a request carries.
 
-A request names the spans on whose behalf it is made, so that a server's spans join the traces of its callers.  These
-*parents* are plain strings, so passing them on does not need OpenTelemetry, which only a process that traces imports
+A request names the spans on whose behalf it is made, so that a server's spans join the traces of its callers. Their ids
+(`parents`) are plain strings, so passing them on does not need OpenTelemetry, which only a process that traces imports
 (spans.py).
 """
 

@@ -3,8 +3,8 @@
 msgspec skips unknown fields at the end, and raises a RecursionError if one of them is nested deeply; callers do not
 expect that. Frames have an error of their own (transport/wire.py).
 
-The other functions inspect MessagePack without decoding all of it. They recognize a struct by its *tag*, which is the
-first item of its array, or count the values in it.
+The other functions inspect MessagePack without decoding all of it. They recognize a struct by the first item of its
+array, or count the values in it.
 """
 
 from collections.abc import Callable

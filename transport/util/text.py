@@ -179,7 +179,7 @@ def toml_of(data: bytes) -> dict[str, Any]:
 
 
 def _advice(text: str, error: str) -> str:
-    """What to try for an error that TOML's reader has found, as far as its place tells; or ""."""
+    """What to try for an error that TOML's reader has found, as far as its position tells; or ""."""
     if position := re.search(TOML_POSITION, error):
         line, column = map(int, position.groups())
         if odd := odd_character(text.split("\n")[line - 1][column - 1 :]):

@@ -7,18 +7,18 @@ The work of each is bounded: a large range is read in pages and deleted in steps
 becomes the result `Refusal`. Some requests are Quorate's own: they load keys from another store, raise the revision, or
 ask for deadlines and revisions.
 
-A delete removes only as many keys as fit into one *step*. If keys are left, it adds a `PendingDelete` to `keys.sweeps`,
-and this *sweep* removes them with later entries of the log. The answer is a `DeleteStep`. Until its `next` is empty,
-the caller sends the delete again with `next` as the start of the range. `next` can be:
+A delete removes only as many keys as fit into one step. If keys are left, it adds a `PendingDelete` to `keys.sweeps`,
+and later entries of the log remove them. The answer is a `DeleteStep`. Until its `next` is empty, the caller sends the
+delete again with `next` as the start of the range. `next` can be:
 
 - The range's start, if the delete could not begin.
 - The range's end, if a sweep removes the rest. The caller's range is then empty, and only polls for the sweep's end.
 - A key in between, if the rest has no sweep, so the caller has to delete it. That happens below level 3, and below
   level 8 if there are too many sweeps.
 
-Queues complicate this. A delayed or claimed item is *overdue* from its deadline until a step moves it to its queue, and
-no read or delete sees it meanwhile. So the item would outlive a delete of its queue. But an overdue item is dropped if
-a sweep covers it, and therefore even a small delete gets a sweep while there are such items.
+Queues complicate this. No read or delete sees a waiting item while it is overdue, and a later step moves it to its
+queue. So the item would outlive a delete of its queue. But an overdue item is dropped if a sweep covers it, and
+therefore even a small delete gets a sweep while there are such items.
 """
 
 from collections.abc import Callable
@@ -272,9 +272,9 @@ class EtcdKv:
             size += len(key) + len(kv.value)
             if rules.passes(request, kv):
                 kvs.append(kv)
-        # From the first page to the last, `note_page` keeps a frozen copy of the stored values, a *view*, so that the
-        # read can go on when the history drops its revision. A page for one key must not close that view, because the
-        # gateway fetches the values of a long sorted range by such pages, one key after the other.
+        # From the first page to the last, `note_page` keeps a frozen view, so that the read can go on when the history
+        # drops its revision. A page for one key must not close that view, because the gateway fetches the values of a
+        # long sorted range by such pages, one key after the other.
         if request.range_end:
             keys.note_page(revision, is_first=not query.start, has_next=bool(following) and len(kvs) < needed)
         return etcd.RangePage(keys.revision, kvs, 0 if query.start else keys.count((start, end), revision), following)

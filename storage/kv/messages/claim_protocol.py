@@ -1,7 +1,7 @@
 """The messages with which consumers claim the items of a queue. What they do: storage/kv/state/claims.py.
 
-To take an item, a consumer sends a random *token*. The claim that it gets has the *name* `TOKEN/ITEM`, by which the
-consumer later renews or ends it. A claim that is not renewed ends after `ttl_ms`, and its item returns to the queue.
+To take an item, a consumer sends a random token. Its claim is then named `TOKEN/ITEM`, by which the consumer later
+renews or ends it. A claim that is not renewed ends after `ttl_ms`, and its item returns to the queue.
 """
 
 from typing import Final, Literal

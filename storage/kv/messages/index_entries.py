@@ -4,21 +4,19 @@
     replicated/NAME/INSTANCE/~index/TABLE/DIGEST             a definition, named after its value
     replicated/NAME/INSTANCE/~index/TABLE/DIGEST/ENTRY ROW   a virtual key, with the row's value
 
-A *definition* lists the attributes by which an index orders its table. Each is a *part*, whose *kind* says how to read
-the attribute's values. A row's *entry* has one *text* for each part, which sorts as the part's value does. Each text
-ends in "#", so entries sort as tuples of the values do. A row has one entry, or one for each different item if a part
-is a list.
+A definition has an `IndexPart` for each attribute, whose `kind` says how to read the attribute's values. A row's entry
+has one text for each part, which sorts as the part's value does. Each text ends in "#", so entries sort as tuples of
+the values do. A row has one entry, or one for each different item if a part is a list.
 
-Clients read an index as a range of *virtual keys*. None of these is stored: servers derive them from the rows
-(storage/kv/state/indexes.py), and clients from their own writes.
+Servers derive the virtual keys from the rows (storage/kv/state/indexes.py), and clients from their own writes.
 
 For example, in an index on `city` and `age`, the row `{"city": "Oslo", "age": 42}` has the entry `sOslo#i0242#`. The
 first letter of each text gives the type, and so orders values of different types:
 
     a#   None       b#  False       c#  True       h988#  -2       i0242#  42       sOslo#  "Oslo"
 
-A *tree* is a row's decoded JSON. A function named `_..._text` returns the text of one value, or None if the value is of
-a type that its kind cannot index.
+A function named `_..._text` returns the text of one value, or None if the value is of a type that its kind cannot
+index.
 
 Commits are validated against entries, so every server must get the same ones from any bytes, whatever its version of
 Python and msgspec. That is why this module parses times and decimals itself, and has its own limits on depth and size.
@@ -122,7 +120,7 @@ class IndexPart(NamedTuple):
     """An attribute of the rows."""
 
     name: str | int
-    """Its name in a JSON object, or its place in an array."""
+    """Its name in a JSON object, or its position in an array."""
     kind: Kind = "plain"
     default: bytes | None = None
     """The JSON of its value in a row that lacks it. Without one, such a row has no entry."""

@@ -1,15 +1,14 @@
 """How the key of a job is stored, from level 8 on. This is a stored format.
 
-A program gives a job a *key* so that a new job replaces the waiting one with the same key. So a key has at most one
-waiting job, and at most one claimed job, which a consumer is running. The store knows only a digest of the key, because
-a key is users' text, and consumers log the names of items. That digest appears in two of the store's keys:
+A job key has at most one waiting job, and at most one claimed job. The store knows only a digest of the key, because a
+key is users' text, and consumers log the names of items. That digest appears in two of the store's keys:
 
-    …/outbox/PLACE.key=DIGEST        the job's item, whose name has the *tag* `.key=DIGEST` in every state
-    …/~queue/outbox/keys/DIGEST      the *locator*, whose value says where the waiting job and the claimed job are
+    …/outbox/PLACE.key=DIGEST        the job's item, whose name has the tag `.key=DIGEST` in every state
+    …/~queue/outbox/keys/DIGEST      the locator
 
-An item's *place* is the part of its name that orders it in the queue. The tag's dot sorts before all digits, so a tag
-never changes that order. In this module, `queue` is the prefix of the ready items, `…/outbox/`. The queue's *side
-prefix*, `…/~queue/outbox/`, holds its other items and its locators.
+The tag's dot sorts before all digits, so a tag never changes the order of the places. In this module, `queue` is the
+prefix of the ready items, `…/outbox/`. The queue's *side prefix*, `…/~queue/outbox/`, holds its other items and its
+locators.
 
 The rules for these jobs are in storage/kv/state/keyed_jobs.py.
 """

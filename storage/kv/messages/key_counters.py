@@ -1,11 +1,10 @@
-"""The counters and blocks from which `Table.add` takes new keys, as far as a restore has to know them.
+"""The counters and key ranges from which `Table.add` takes new keys, as far as a restore has to know them.
 
-A *counter* holds the highest key that a table has reserved, and a *block* is a range of those keys that one process
-hands out (quorate/replicated/tables/new_keys.py). A restore must give no key out twice, so it never lowers a counter.
-It also leaves the backup's blocks out, because their processes have since used more keys of them.
+quorate/replicated/tables/new_keys.py hands the keys out. A restore must give no key out twice, so it never lowers a
+counter. It also leaves the backup's key ranges out, because their processes have since used more keys of them.
 
 If writes are lost, nobody knows how far a counter had got. But other systems may know the keys of the lost rows, so the
-counter *jumps* ahead to avoid them. For example, a counter of 5,000 jumps to 1,005,500.
+counter jumps ahead to avoid them. For example, a counter of 5,000 jumps to 1,005,500.
 """
 
 from typing import Final

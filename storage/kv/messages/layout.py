@@ -11,7 +11,7 @@ Every key of an instance begins with `replicated/CLASS/INSTANCE/`, and goes on l
     ~index/TABLE/DIGEST           the definition of an index (index_entries.py)
     ~index/TABLE/DIGEST.unique    the flag of a unique index, whose value is empty (storage/kv/tables/unique.py)
     ~index/~paused                while it exists, a restore may write duplicates into the unique indexes
-    ~keys/TABLE/PROCESS           a process's block of keys for `Table.add`
+    ~keys/TABLE/PROCESS           a process's key range for `Table.add`
     ~queue/QUEUE/STATE/ITEM       an item that is delayed, claimed or failed, or the error of a failed one
     ~queue/QUEUE/keys/DIGEST      where the jobs with one key are (job_keys.py)
     ~schedule/QUEUE/DIGEST        the last due time of a schedule
@@ -23,9 +23,9 @@ fields, and the rest of an instance can be deleted as one range.
 
 Some keys belong to no instance. The first two kinds use an empty name, which no class or instance can have:
 
-    replicated/CLASS//~index/TABLE/DIGEST   a *rule*, which makes an index unique in all instances of the class
+    replicated/CLASS//~index/TABLE/DIGEST   a rule for a unique index
     replicated//~index/~restore/…           the restores of instances that are in progress
-    replicated/~shape.CLASS                 the *shapes* of a class, which are its stored names and types (`shape_keys`)
+    replicated/~shape.CLASS                 the shapes of a class (`shape_keys`)
 
 Keys are text for clients and bytes in the store. A constant with `RAW_` in its name is the form in bytes.
 
@@ -188,7 +188,7 @@ def queue_of(key: str) -> str:
 
 
 def is_locator(key: str) -> bool:
-    """Whether this key is a *locator*, which says where the jobs are that a program has given the same job key."""
+    """Whether this key is the locator of a job key."""
     return _LOCATOR(key) is not None
 
 
@@ -199,8 +199,7 @@ def is_last_id_key(key: str) -> bool:
 
 # --- new keys ---------------------------------------------------------------------------------------------------------
 
-# `Table.add` numbers its rows. A process reserves a *block* of numbers by raising the table's *counter*, and then hands
-# them out by itself. The tests with `in` below only spare most keys the slower match.
+# The tests with `in` below only spare most keys the slower match.
 
 _COUNTER: Final = re.compile(rf"({_INSTANCE})\.keys/([^/]+)".encode()).fullmatch
 _KEY_RANGE: Final = re.compile(f"{_INSTANCE}~keys/".encode()).match

@@ -2,7 +2,7 @@
 
 A client sends a `RestoreInstance` for each of these steps:
 
-1. "begin" starts an *upload*. It replaces any other upload for the instance that is not committed, so a client that was
+1. "begin" starts an upload. It replaces any other upload for the instance that is not committed, so a client that was
    killed blocks nothing.
 2. "part" brings one compressed `InstancePart` of the instance's old state. The store only keeps it for later.
 3. "hold" is optional. It stops the instance's commits for a few seconds, so that the client can have the last writes
@@ -14,8 +14,8 @@ From level 12 on, a client can send the same steps as `PatchInstance`. It compar
 cover only what differs. Each part takes a step while the instance is closed, so that time gets shorter.
 
 The store notes in a `RestorePlan` how far that has come. It keeps the plan and the parts as values of keys, so their
-encodings are stored formats. *Waiting items* are the delayed and claimed items of queues. They are restored last,
-because they move to their queues by themselves when they are due.
+encodings are stored formats. The waiting items are restored last, because they move to their queues by themselves when
+they are due.
 """
 
 from typing import Annotated, Final, Literal, TypeAlias

@@ -16,7 +16,7 @@ from typing import Final
 
 STAMP_BYTES: Final = 6
 START: Final = "0-000000000000"
-"""The place before a topic's first message."""
+"""The position before a topic's first message."""
 
 TOPIC_RESTORED: Final = "~restored"
 """Follows a topic's prefix. The restore of an instance writes and removes this key if it changes the last id."""

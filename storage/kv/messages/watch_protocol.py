@@ -1,7 +1,7 @@
 """Decodes the three forms of a watch that a gateway answers.
 
-Quorate's own is the query `Watch`, and etcd's is `RangeWatch`. The third, `RawWatch`, is sent only by the server's own
-*feed*, which reads whole changes for the watchers of etcd's API.
+Quorate's own is the query `Watch`, and etcd's is `RangeWatch`. The third, `RawWatch`, is sent only by the server
+itself, which reads whole changes for the watchers of etcd's API.
 """
 
 from msgspec import Struct

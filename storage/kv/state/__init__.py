@@ -19,17 +19,13 @@
 - history.py, history_chunk.py: the latest changes
 - tombstones.py, read_views.py: what watches and paged reads need beyond those
 
-These terms recur in the folder:
+A sorted map consists of *map segments*, each for a range of keys. A segment keeps the pairs that were written lately,
+which are *hot*, in a dict. Its other pairs are *cold*, and lie in compressed *pages*. A key is *stale* in a page if it
+has been overwritten or deleted since. To *pack* a segment is to move its hot pairs into pages.
 
-- A *stored value* is the bytes that the store keeps for a key: a head with its revisions, lease and deadline, and its
-  value.
-- A *span* is a range of keys, from its start up to but without its end.
-- The *wall time* is the time of day that comes with each entry of the log. The *log's time* stands still while the
-  cluster cannot commit.
-- A key is *overdue* from its deadline until the store removes it. `Keyspace.stored_values` still has it, whereas
-  `Keyspace.stored` and `Keyspace.visible` hide it. To *settle* such a key is to remove it ahead of a write.
-- A *step* is as much of a long piece of work as one entry of the log does. `Keyspace.sweeps` lists the large deletes
-  that have steps left.
-- The *floor* is the oldest revision at which a server's history can show the store.
-- Old logs are replayed by their own rules, so a rule that has changed depends on the *level* (storage/levels.py).
+*Timers* are the keys that have a deadline, in the order of their deadlines. The history keeps its changes in *history
+chunks*, which have nothing to do with the chunks of a snapshot.
+
+An index maps each sort key to a *stub*, which is a stored value with only the row's deadline. A small index that is not
+in use is *closed*, which means that it is one value of a shared map instead of a map of its own.
 """

@@ -1,8 +1,8 @@
 """Moves the items of a queue between their states: ready, delayed, claimed and dead-lettered.
 
-A *claim* is a consumer's hold on one item. `Claim` is the command with which a consumer takes items, renews its claims,
-and says how its jobs have ended. The store passes that command to `apply_claim`, or to `apply_claims` if it is part of
-a commit. When the deadline of a delayed or claimed item comes, the keyspace removes its key and calls `make_ready`.
+`Claim` is the command with which a consumer takes items, renews its claims, and says how its jobs have ended. The store
+passes that command to `apply_claim`, or to `apply_claims` if it is part of a commit. When the deadline of a delayed or
+claimed item comes, the keyspace removes its key and calls `make_ready`.
 
 An item changes its state by moving to another key. Its value is the same plain JSON in every state, and everything else
 is in the key. This is a stored format:
@@ -13,26 +13,24 @@ is in the key. This is a stored format:
     …/~queue/outbox/failed/ID              dead-lettered
     …/~queue/outbox/errors/ID              why, as `DeadLetterReason`
 
-NAME is the item's *place*, which orders it in the queue. It is followed by `~failures=N` once the item has failed, and
-by `~lost` if its last claim ran out. So nothing is left behind when a program pops a ready item. An item without a
-place goes to the end.
+NAME is the item's place. It is followed by `~failures=N` once the item has failed, and by `~lost` if its last claim ran
+out. So nothing is left behind when a program pops a ready item. An item without a place goes to the end.
 
 A consumer chooses a random TOKEN for each item that it asks for. So no two claims have one key, whatever a restore does
 to revisions, and a claim holds as long as its key exists. How often to retry, and when, is for consumers to decide.
 
-A call that has lost a conflict on a queue may *reserve* that queue for its next attempt. From level 5 on, an item that
-would become ready meanwhile is *held back*, or that call would lose again. It is a delayed item whose token is `~` and
-a rising number. It joins the queue after the call's next commit, won or lost, and at the latest when the reservation
+A call that has lost a conflict on a queue may reserve that queue for its next attempt. From level 5 on, an item that
+would become ready meanwhile is held back, or that call would lose again. It is a delayed item whose token is `~` and a
+rising number. It joins the queue after the call's next commit, won or lost, and at the latest when the reservation
 would have run out. It is not held back twice in a row.
 
-A program can give a job a *job key*, which allows only one waiting job and one claimed job (keyed_jobs.py). The place
-of such a job ends in a *tag*, `.key=DIGEST`, and a *locator* in the store says where the two jobs are. `JobsOfKey`
-keeps the locator current, so every move of such a job is reported to that class. A test for TAG_BYTE, the "=", comes
-first, because it quickly rules out the items without a tag.
+The place of a job with a job key ends in the tag `.key=DIGEST`. `JobsOfKey` (keyed_jobs.py) keeps the key's locator
+current, so every move of such a job is reported to that class. A test for TAG_BYTE, the "=", comes first, because it
+quickly rules out the items without a tag.
 
-A key is *overdue* from its deadline until it is removed. `keys.stored` and `keys.visible` hide overdue keys, so they
-say what a consumer can have. `keys.stored_values` shows them, so it says whether a key is free to be written. A change
-is made at `keys.revision + 1`, which then becomes the store's revision.
+`keys.stored` and `keys.visible` hide overdue keys, so they say what a consumer can have. `keys.stored_values` shows
+them, so it says whether a key is free to be written. A change is made at `keys.revision + 1`, which then becomes the
+store's revision.
 """
 
 import re
@@ -154,7 +152,7 @@ def apply_claim(keys: Keyspace, claim: Claim, may_take: MayTake) -> Claimed | Fa
     # queue, so a command that has some is answered as usual.
     if claim.endings or claim.renewals:
         return apply_claims(keys, [claim], may_take)
-    # `may_take` also gives the waiting consumers a turn among the reservations, so it must be asked only once.
+    # `may_take` also gives the waiting consumers a slot among the reservations, so it must be asked only once.
     is_free = may_take(keys, claim)
     claimed = apply_claims(keys, [claim], lambda *_: is_free)
     # Even a reserved queue gives a useful answer if it is empty, or if a token had its item from an earlier attempt.

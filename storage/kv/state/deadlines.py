@@ -6,9 +6,9 @@ kinds.
     log time    claims, from level 5 on   LOG_TIME_BASE plus the log's time
     time left   such claims in a backup   1 to TIME_LEFT_MAX_MS
 
-A *claim* is the key of an item that a consumer has taken from a queue. The log's time stands still while nobody can
-commit, so a claim outlasts an outage, as a lease does. Reads hide a key as *overdue* once the wall time has passed its
-deadline. But a claim's deadline is above every wall time, so a claim holds until an entry of the log removes it.
+A claim ends by the log's time, so it outlasts an outage, as a lease does. Reads hide a key once the wall time has
+passed its deadline. But a claim's deadline is above every wall time, so a claim holds until an entry of the log removes
+it.
 
 The log's time means nothing to another cluster, so a backup has the time left. Below level 5 that reads as a day of
 1970, and the item returns to its queue at once.

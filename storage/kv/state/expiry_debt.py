@@ -1,14 +1,14 @@
 """Keeps writers from outrunning the expiry, which gets only a part of a busy server's time.
 
-A key is *overdue* from its deadline until it is removed, which background steps normally do. While there are overdue
-keys, storage/kv/store.py calls `pay_for_writes` after each commit. A commit *owes* the work that its own keys with a
-deadline will one day cause, and *pays* by doing that much work on the overdue keys now.
+Background steps normally remove the overdue keys. While there are some, storage/kv/store.py calls `pay_for_writes`
+after each commit. A commit's own keys with a deadline will one day cause work, and it pays for them by doing that much
+work on the overdue keys now.
 
 For each delayed job that a commit writes, it moves one overdue item to its queue. Jobs are counted apart from rows,
 because moving a job costs several times as much as removing a row.
 
-For rows, a commit has two limits, and stops at the first that it reaches. The *cost* of a row is the work of removing
-it, which is 1 for a small row without index entries.
+For rows, a commit has two limits, and stops at the first that it reaches. To remove a small row without index entries
+costs 1.
 
 - On average, it removes no more cost than it has written. So a cheap commit stays cheap, even among costly rows.
 - It removes no more rows than it has written. So a commit of one row that costs 50 removes only one small row.

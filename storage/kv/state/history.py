@@ -4,13 +4,12 @@ Each change has its revision, its key, and the key's stored values before and af
 for example, `then` finds the key's first change after revision 40, and returns the stored value before that change.
 
 The changes are a server's own, not replicated state: no command depends on them, so servers may keep different amounts.
-The history knows everything after one revision, its *floor*. A question that reaches further back is told the floor,
-and never gets a history with a gap. A watch may reach further back if its own keys have not changed. To tell that, the
-history keeps *tombstones*, a rough stored value of the keys that the dropped changes have removed.
+The history knows everything after its floor. A question that reaches further back is told the floor, and never gets a
+history with a gap. A watch may reach further back if its own keys have not changed. To tell that, the history keeps
+tombstones.
 
-Changes are kept in *chunks* of columns (history_chunk.py), and a *position* is the position of a change in its chunk.
-New changes go into the *open* chunk, which joins the *full* chunks when it has grown enough. These rules say what is
-kept:
+Changes are kept in chunks of columns (history_chunk.py). New changes go into the open chunk, which joins the full ones
+when it has grown enough. These rules say what is kept:
 
 1. Changes stay while they are younger than the server's `Retention` says, as far as they fit into its size.
 2. Older ones stay within CHANGES_MAX and BYTES_MAX, so a quiet store has a long past.
@@ -19,14 +18,13 @@ kept:
 4. Snapshots have the history, except for the chunks from a time when the store was much larger, because deleted data
    must not keep filling the disk. Below level 3, snapshots have only the tail.
 5. Changes are dropped in whole chunks, and only so many at a time, so that the server is not held up.
-6. The *shipper*, the actor that uploads the changes to a backup target, reads them every second, and sooner after many
-   changes. Dropped chunks are *held* aside until it has read them.
+6. The actor that ships the changes reads them every second, and sooner after many changes. Dropped chunks are held
+   aside until it has read them.
 7. Only the latest chunks hold the stored values after their changes. The store compresses its own stored values, so
-   these would be a second copy of all that was written. An older chunk *sheds* them: it replaces each by the marker
-   ELSEWHERE, and keeps None for a removal. A shed stored value is the stored value before the key's next change, or
-   else the store's present one.
-8. A removal is *spared* for a second or two, which means that it does not count towards the limits of rules 1 and 2.
-   Otherwise one large delete would push out changes that no watcher had time to read.
+   these would be a second copy of all that was written. An older chunk replaces each by the marker ELSEWHERE (`shed`),
+   and keeps None for a removal. A shed value is the one before the key's next change, or else the store's present one.
+8. A removal is spared for a second or two, in which it does not count towards the limits of rules 1 and 2. Otherwise
+   one large delete would push out changes that no watcher had time to read.
 
 The history also carries the frozen copies of the store that paged reads and long calls use (read_views.py), and
 `advance` drops those that are no longer read.
@@ -64,8 +62,8 @@ and snapshots."""
 SHRUNK_BYTES: Final = 4 << 20
 """For rule 4, a store was much larger if it had twice its present size, and this many bytes more."""
 SPARED_MS = 1_000
-"""The length of a *period*. A removal is spared (rule 8) in its own period and in the next. The server can afford
-that, because the removed stored value was in its memory before, too."""
+"""A removal is spared (rule 8) in its own period of this length, and in the next. The server can afford that, because
+the removed stored value was in its memory before, too."""
 SPARED_WINDOWS = 4
 """At most this many times CHANGES_MAX removals are spared."""
 CHANGE_BYTES = 100
@@ -75,7 +73,7 @@ REMOVALS_PER_STEP = 4_096
 HELD_BYTES_MAX: Final = 64 << 20
 """The most that is held aside for the shipper (rule 6). Beyond that, all is dropped, and the backups get a gap."""
 CHANGES_PER_CUT: Final = 8_192
-"""The shipper is hurried after this many changes, because it reads all of them in one turn of the event loop."""
+"""The shipper is hurried after this many changes, because it reads all of them in one pass of the event loop."""
 RECENT_BYTES = 16 << 20
 """The stored values after changes (rule 7) may take about this many bytes, but at most a quarter of the retention's
 size."""

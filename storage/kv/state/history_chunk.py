@@ -1,15 +1,14 @@
 """Consecutive changes of the store, kept in four columns. The history (history.py) is a list of such chunks.
 
-A change has a revision, a key, and the key's *stored values* (its value with its revisions) before and after. The
-stored value before is None if the change created the key, and the stored value after is None if it removed the key.
-Making an object for each change would cost a fifth of a put, so each of the four has a column. A *position* is a
-position in the columns, and a *span* is a range of keys without its end.
+A change has a revision, a key, and the key's stored values before and after. The one before is None if the change
+created the key, and the one after is None if it removed the key. Making an object for each change would cost a fifth of
+a put, so each of the four has a column.
 
 A chunk goes through these stages:
 
-1. The last chunk of a history is *open*: its columns are lists that still grow. So what a chunk has cached for its
+1. The last chunk of a history is open: its columns are lists that still grow. So what a chunk has cached for its
    searches also notes how many changes it covers.
-2. A *full* chunk never gains a change. Its keys and stored values are in tuples, which the garbage collector does not
+2. A full chunk never gains a change. Its keys and stored values are in tuples, which the garbage collector does not
    visit, and which a snapshot can write while the history goes on.
 3. To save memory, the history may have a full chunk `shed` its column `after`, and `pack` its column `before`.
 """

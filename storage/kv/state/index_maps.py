@@ -1,11 +1,8 @@
 """Where the entries of ready indexes are kept, so that a hundred thousand small indexes cost little.
 
-An index is *ready* once its build has ended. Its *entries* are a sorted map with a key for each indexed value of each
-row. The value at such a key is a *stub*: a stored value without a value, which only tells the row's deadline.
-
 A sorted map is several objects. With a map for every index, the garbage collector would visit millions of objects in
-one pause, and a snapshot would have to copy every map in one turn. So only large and recently used indexes are *open*
-maps. Every other index is *closed*: it is the bytes that a snapshot has for it, stored as one value of a shared map.
+one pause, and a snapshot would have to copy every map in one turn. So only large and recently used indexes are open
+maps. Every other index is closed into the bytes that a snapshot has for it.
 
 Which indexes are open differs between servers. No result depends on it.
 

@@ -1,16 +1,13 @@
 """The rules for jobs with a key, which apply as their items move between the states of a queue (claims.py).
 
-A program gives a job a *key* so that jobs with the same key neither pile up nor run together. "Key" has that meaning
-here, whereas an *item* is the key in the store that holds a job. An item's name has a *tag* with the digest of the
-job's key. A job is *waiting* while it is ready or delayed, and *claimed* while a consumer runs it. A claimed job
-*returns* to the queue if it is to be retried, is given back, or its claim runs out.
-
-Each key has a *locator* in the store, which names the items of its waiting job and of its claimed job.
+Jobs with the same job key neither pile up nor run together. "Key" means the job key here, and "item" the key in the
+store that holds a job. A job waits while it is ready or delayed. A claimed job returns to the queue if it is to be
+retried, is given back, or its claim runs out.
 
 1. A key has at most one waiting job. An append replaces that job (storage/kv/tables/keyed_commits.py). If a claimed job
    would return while another is waiting, the claimed job is dropped.
-2. A key has at most one claim. If a consumer gets to a ready job whose key is claimed, the job is *blocked*: it becomes
-   a delayed item under `delayed/blocked/`, and goes back to its place in the queue when the claim ends.
+2. A key has at most one claim. If a consumer gets to a ready job whose key is claimed, the job is blocked: it becomes a
+   delayed item under `delayed/blocked/`, and goes back to its place in the queue when the claim ends.
 
 From level 9 on, the locator has notes for two more rules:
 

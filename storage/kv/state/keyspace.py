@@ -1,29 +1,26 @@
 """The data of the key-value store, and the few operations by which every command changes it.
 
-A `Keyspace` maps each key to its *stored value*, which holds the value with its revisions, lease and deadline
-(stored_values.py). `put` and `remove` change a stored value, and keep the history, the indexes and the leases in step
-with it. The handlers in storage/kv/ decide what to write, and this class checks nothing.
+A `Keyspace` maps each key to its stored value (stored_values.py). `put` and `remove` change a stored value, and keep
+the history, the indexes and the leases in step with it. The handlers in storage/kv/ decide what to write, and this
+class checks nothing.
 
-The store has two clocks. Keys expire by the *wall time*, which is the time of day. Leases end by the *log's time*,
-which stands still while the cluster cannot commit. An *item* of a queue is a key too. While it is delayed, or *claimed*
-by a consumer, it has a deadline at which it returns to its queue instead of just being removed.
+An item of a queue is a key too. At its deadline, a waiting item returns to its queue instead of just being removed.
 
 A read sees the present stored values, or those at a past revision, which it works out by undoing the changes in the
-history. The history reaches back to the revision that is its *floor*. A *span* is a range of keys without its end.
+history.
 
 Two kinds of removal can be too large for one entry of the log, so they go in steps:
 
-- Keys whose deadline has passed are *overdue* until a step removes them. Meanwhile, reads hide every key whose deadline
-  is not after the *cutoff* `overdue_ms`, and a writer has to `settle` such a key before it writes that key again.
-- A delete of a large range leaves a `PendingDelete` behind, and each later step, a *sweep*, removes more of its keys.
+- Overdue keys stay until a step removes them. Meanwhile, reads hide them, and a writer has to `settle` such a key
+  before it writes that key again.
+- A delete of a large range leaves a `PendingDelete` behind, and each later step removes more of its keys.
 
 Fields with `eq=False` are not part of the data on which the servers have to agree.
 
-After a restore or a recovery, the store begins a new *epoch*. Clients may have seen writes of the old epoch that are
-now lost, so revisions, lease ids, lock tokens and the keys of `Table.add` all jump past what that epoch may have used.
+After a restore or a recovery, the store begins a new epoch. Clients may have seen writes of the old epoch that are now
+lost, so revisions, lease ids, lock tokens and the keys of `Table.add` all jump past what that epoch may have used.
 
-A *frozen view* is a copy of the stored values that shares their memory. It lets a paged read or a long call go on after
-the history has dropped its revision (read_views.py).
+Paged reads and long calls keep frozen views (read_views.py), which share the memory of the stored values.
 """
 
 from collections import deque
@@ -219,7 +216,7 @@ class Keyspace:
     def put_all(
         self, revisions: list[int], keys: Sequence[bytes], values: Sequence[bytes], deadlines: Sequence[int] = ()
     ) -> None:
-        """Set each key to the value at its place, without a lease. The revisions begin with the next one.
+        """Set each key to the value at its position, without a lease. The revisions begin with the next one.
 
         deadlines: as for `put`, of the first keys. No key may come twice then.
         """
@@ -276,7 +273,7 @@ class Keyspace:
         """Remove keys whose present stored values the caller has just read."""
         for is_definition, group in groupby(stored_values.items(), lambda pair: RAW_INDEX_FOLDER in pair[0]):
             some = dict(group)
-            # Definitions are removed one by one, and in their place among the rows. Removing one may begin the index of
+            # Definitions are removed one by one, and in their order among the rows. Removing one may begin the index of
             # a waiting definition, and that index reads the rows that are left at that moment.
             if is_definition or len(some) == 1:
                 for key in some:
@@ -459,7 +456,7 @@ class Keyspace:
     def skip_lost_keys(self) -> None:
         """Keep `Table.add` from giving out a key that a lost epoch has used.
 
-        Each table's counter of keys jumps ahead. The *segments* of keys that processes have reserved are removed.
+        Each table's counter of keys jumps ahead. The key ranges that processes have reserved are removed.
         """
         changed: list[KeyValue] = []
         start, end = prefix_span(_RAW_ROOT)
@@ -629,8 +626,7 @@ class Keyspace:
         """Whether it is certain that no key of a span changed after a revision and up to the floor of the history.
 
         A watch from before the floor can then go on, although those changes are dropped. A put shows in the revision of
-        the key's stored value. A removal shows in the *tombstones*, which roughly remember the removals below the
-        floor, back to the revision `tombstones.since`.
+        the key's stored value. A removal shows in the tombstones, back to the revision `tombstones.since`.
         """
         history, floor = self.history, self.history.floor
         if revision < history.tombstones.since:

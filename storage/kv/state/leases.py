@@ -1,13 +1,11 @@
 """The leases of the key-value store: which there are, when they end, and which keys are attached to them.
 
-Leases end by the *log's time*, which comes with each entry and stands still while the cluster cannot commit. So a lease
-ends at the same entry on every server, and outlasts an outage.
+Leases end by the log's time. So a lease ends at the same entry on every server, and outlasts an outage.
 
 A lease ends in two stages. Once its `ends_ms` has come, clients no longer see it. It stays in the table until
 `take_keys` has taken its last key, which for a large lease needs several entries of the log.
 
-An *epoch* lasts from one restore or recovery to the next. A lease of an earlier epoch is *retired*: it lasts for one
-more TTL, and cannot be renewed. A lease's *owner* is the client with limited rights that it was granted to.
+A lease of an earlier epoch is retired: it lasts for one more TTL, and cannot be renewed.
 """
 
 import heapq
@@ -96,7 +94,7 @@ class LeaseTable:
         self._leases: dict[int, LeaseState] = {}
         self._ends: list[tuple[int, int]] = []
         """A heap of (ends_ms, id). A heap cannot remove an item from its middle, so a renewal just adds another. An
-        item is *stale* if its lease is gone, or has another `ends_ms` by now."""
+        item is outdated if its lease is gone, or has another `ends_ms` by now."""
         for lease_id, ttl_ms, ends_ms, keys in rows:
             if lease_id not in self._leases:  # A lease with many keys has several rows.
                 self._add(LeaseState(lease_id, abs(ttl_ms), ends_ms, is_retired=ttl_ms < 0))

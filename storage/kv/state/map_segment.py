@@ -1,15 +1,14 @@
 """A segment of a sorted map (sorted_map.py), which holds the pairs of one range of keys.
 
-The pairs that were written lately are *hot*, and lie in a dict. The others are *cold*, and lie in compressed *pages*
-(pages.py), which are in key order. The *range* of a page goes from its first key up to the next page's first key. The
+The pages (pages.py) are in key order. The range of a page goes from its first key up to the next page's first key. The
 first page's range also has all lower keys, and the last page's all higher ones.
 
 A write changes no page. It marks the key as stale there, and puts the pair into the dict. So each key counts in one
 place only, and a page is compressed anew once for all the writes that it has had when its segment is packed.
 
 So a key's value is in `hot` if the key is there, and otherwise in its page unless the key is in `stale`. A deleted cold
-key is stale without being hot. To *pack* a segment is to move its hot pairs into new pages. The hot keys in the range
-of a page lie *beside* that page, and a *run* is a page's current pairs merged with those beside it, in order.
+key is stale without being hot. A *run* is a page's current pairs merged with the hot keys in its range, which lie
+beside it.
 
 The map itself writes to `hot` and keeps the counts. A `number` is the position of a page in `pages`.
 """

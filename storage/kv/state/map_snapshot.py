@@ -1,20 +1,19 @@
 """Writes a map of stored values into a snapshot and reads it back, from level 6 on (storage/kv/snapshot.py).
 
 The map is the store's stored values, or the entries of an index. It is saved as it lies in memory, so nothing is
-compressed to write it, and nothing is unpacked to read it. A map is a list of *segments* (map_segment.py). A segment
-has *hot* pairs in a dict, compressed *pages*, and the *stale* keys whose pairs in those pages no longer count.
+compressed to write it, and nothing is unpacked to read it.
 
-A *section* is a length, followed by so many bytes of MessagePack. The layout is:
+The layout is:
 
 1. The section `_Map`. Then, for each segment, the section `_SavedSegment`, its sections of hot pairs, and its sections
    of pages.
 2. A section that says whether any key has a deadline. If none has, the map ends here.
 3. For each segment, a section with its deadlines.
-4. The three sets of *timers*, which have the keys in the order of their deadlines (timers.py). Each set is a map in the
-   form of point 1. An index has no timers, but three empty sets are written for it.
+4. The three sets of timers (timers.py). Each set is a map in the form of point 1. An index has no timers, but three
+   empty sets are written for it.
 
-Servers divide the same pairs differently among segments, dicts and pages. So when replicas compare their state by a
-*digest*, they do not hash these bytes, but those of `compared_pairs` and `compared_timers`.
+Servers divide the same pairs differently among segments, dicts and pages. So when replicas compare their state, they do
+not hash these bytes, but those of `compared_pairs` and `compared_timers`.
 """
 
 from array import array

@@ -1,20 +1,18 @@
-"""How reads skip *overdue* keys: those whose deadline has passed, and which are not removed yet.
+"""How reads skip overdue keys.
 
 Any number of keys can fall due at once, but one entry of the log may remove only a few of them. So the store removes
-them in *steps*, and hides the rest from all reads meanwhile.
+them in steps, and hides the rest from all reads meanwhile.
 
-1. Only the store's *wall time* decides, which is the time of day that comes with the entries of the log.
-2. A step removes at most EXPIRED_KEYS_MAX overdue keys. While some remain, the wall time is the *cutoff*, and every
-   read goes through `Unexpired`, which hides the keys whose deadline is not after the cutoff. Otherwise the cutoff is
-   0.
+1. Only the store's wall time decides.
+2. A step removes at most EXPIRED_KEYS_MAX overdue keys. While some remain, the wall time is the cutoff, and every read
+   goes through `Unexpired`, which hides the keys whose deadline is not after the cutoff. Otherwise the cutoff is 0.
 3. The cutoff hides more keys only together with a removal, which makes a new revision. So a revision always shows the
    same keys, and `Cutoffs` remembers the cutoff of each for reads of the past.
 4. If the servers' clocks are set back, the wall time goes back too. It does not while overdue keys remain, because
    those would reappear.
 
 For example, if 1,000 keys are due at 12:00, the first step removes 256 of them and sets the cutoff to 12:00. Reads then
-hide the other 744, and the cutoff returns to 0 when the last one is gone. The *floor* is the oldest revision that a
-server's history knows.
+hide the other 744, and the cutoff returns to 0 when the last one is gone.
 """
 
 from bisect import bisect_right

@@ -1,14 +1,14 @@
 """The timers of waiting items by their queue, so that the backlog of one queue does not delay the others.
 
-A *waiting item* is a delayed item of a queue, or below level 5 also a claimed one. At its deadline it moves to its
-queue, but one step of the store moves only a few hundred. Suppose that 10,000 items of one queue fall due, and a moment
-later one item of another queue. In the order of the deadlines, that one item would wait for many steps. `round_robin`
-instead takes one item of each queue at a time.
+This covers delayed items, and below level 5 also claimed ones. At its deadline such an item moves to its queue, but one
+step of the store moves only a few hundred. Suppose that 10,000 items of one queue fall due, and a moment later one item
+of another queue. In the order of the deadlines, that one item would wait for many steps. `round_robin` instead takes
+one item of each queue at a time.
 
 These maps follow from the timers (timers.py). They are rebuilt on load, and are in neither snapshots nor digests.
 
 A queue is named by the prefix of its waiting items, `replicated/CLASS/INSTANCE/~queue/FIELD/`. Each waiting item has a
-*timer* and an *entry*, which have the same three parts in different orders:
+timer and an entry here, which have the same three parts in different orders:
 
     timer   DEADLINE  QUEUE  REST_OF_KEY
     entry   QUEUE  DEADLINE  REST_OF_KEY

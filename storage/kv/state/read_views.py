@@ -6,8 +6,8 @@ A view is a copy of the stored values that shares their memory, so it costs only
 It is a server's own, and no command depends on it.
 
 A list that is read in pages uses `ReadViews`, where all readers of a revision share one view. A long call of a
-replicated class uses `CallViews`, where a random number, the *reader*, names the call's own view. A client may vanish
-at any time, so both drop a view that nobody has read for a while.
+replicated class uses `CallViews`, where the random number `reader` names the call's own view. A client may vanish at
+any time, so both drop a view that nobody has read for a while.
 """
 
 from attrs import define

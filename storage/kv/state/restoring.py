@@ -8,10 +8,10 @@ nothing else, and a cluster that is restored from such a backup completes the re
 
 A restore has three kinds of keys there:
 
-- Its *plan* says how far it has come. The phases are "uploading", "rows", "items" and "done", and the instance is
-  *being replaced* during "rows" and "items".
-- Its *parts* hold the uploaded rows. Their keys include a random number, the `upload`, which the plan names.
-- Its *hold* stops the instance's commits for a few seconds before the replacement begins.
+- Its `RestorePlan` says how far it has come. The phases are "uploading", "rows", "items" and "done", and the instance
+  is being replaced during "rows" and "items".
+- Its parts hold the uploaded rows. Their keys include a random number, the `upload`, which the plan names.
+- It can stop the instance's commits ("hold") for a few seconds before the replacement begins.
 
 Every commit asks for the restores, so the answer is cached. The cache lies in `Keyspace.indexes`, because that object
 is told of each change in an `~index/` folder anyway, and then resets the cache.

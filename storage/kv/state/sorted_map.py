@@ -1,18 +1,16 @@
 """A map from bytes to bytes, sorted by key, which compresses what was not written lately. Frozen views are cheap.
 
-The store's stored values, each index and the deadlines are such maps. The pairs are in *segments* (map_segment.py), in
-order of their keys. A segment keeps its *hot* pairs in a dict, and its *cold* pairs in compressed *pages* (pages.py).
-To *pack* a segment is to move its hot pairs into pages.
+The store's stored values, each index and the deadlines are such maps. The segments (map_segment.py) are in order of
+their keys.
 
-A *view* is what `copy`, `freeze` and `frozen_segments` return. It shares the segments, and a shared segment is copied
-before it changes. So memory grows only by the segments that change while the view is in use. The map *owns* a segment,
-and may change it in place, if the segment's `epoch` is the map's `_epoch`. To give up all segments at once, the map
-takes a new one.
+The views that `copy`, `freeze` and `frozen_segments` return share the segments, and a shared segment is copied before
+it changes. So memory grows only by the segments that change while the view is in use. The map may change a segment in
+place if the segment's `epoch` is the map's `_epoch`. To give up all segments at once, the map takes a new one.
 
-A pair is hot once it is written. A write to a cold pair leaves its page alone, and only marks the key as *stale* in the
-segment. All maps of a process share one budget for hot pairs. A map's *share* is as many bytes as the budget has left,
-so a lone map gets half of the budget, and two busy maps get a third each. Beyond its share, a write packs the map's
-oldest hot segments. So a small map is never packed, a large one leaves room for the next, and no map has to pack
+A pair is hot once it is written. A write to a cold pair leaves its page alone, and only marks the key as stale in the
+segment. All maps of a process share one budget for hot pairs. A map's share of it is as many bytes as the budget has
+left, so a lone map gets half of the budget, and two busy maps get a third each. Beyond its share, a write packs the
+map's oldest hot segments. So a small map is never packed, a large one leaves room for the next, and no map has to pack
 another, which may belong to another thread.
 
 Packing is most of the cost of a large, scattered change. Such a change may therefore overdraw the budget by a limited
@@ -20,10 +18,9 @@ amount, and the server packs afterwards, between other work (`LargeChange`).
 
 Which pairs are hot, and where segments and pages end, differs between servers. No result depends on it.
 
-A segment's *weight* is the memory of its hot pairs and deleted keys. A map *pays for* the segments in `_written`, and
-the sum of their weights is its `_hot_bytes`. `_charged` is what the map has taken from the budget, and it catches up
-with `_hot_bytes` at the end of each write. A copy pays only for the segments that it changes, until its original is
-gone.
+A map pays for the segments in `_written`, and the weight of their hot pairs and deleted keys is its `_hot_bytes`.
+`_charged` is what the map has taken from the budget, and it catches up with `_hot_bytes` at the end of each write. A
+copy pays only for the segments that it changes, until its original is gone.
 
 A segment's `number` is its position in `_segments`. It changes when an earlier segment is split or joined.
 """

@@ -3,7 +3,7 @@
 The build of an index uses it (indexes.py), because the rows yield their entries in no useful order. A sorted map takes
 pairs in order quickly, but in any other order it would unpack and compress a page for each. A sorter has two phases:
 
-1. `add` collects keys. Each RUN_BYTES of them are sorted and compressed, and form a *run*.
+1. `add` collects keys. Each RUN_BYTES of them are sorted and compressed, and form a run.
 2. `take` merges the runs, and returns the next few pairs in order. `next_key` says how far it has come.
 
 The table is written to meanwhile. In both phases, `change` keeps such a write aside, and `take` lays it over the

@@ -1,7 +1,7 @@
 """The binary format of a key's value, revisions, lease and deadline.
 
-The store keeps one bytes object for each key, because the garbage collector never looks at bytes. This *stored value*
-is a *head* followed by the value. The head has one of five forms, which are told apart by its first byte:
+The store keeps one bytes object for each key, because the garbage collector never looks at bytes. Its head has one of
+five forms, which are told apart by its first byte:
 
     first    8 bytes   revision: the key has version 1, so it was created at this revision
     short   13 bytes   0x80, revision, create_revision, version: without a lease, and while each fits into 32 bits
@@ -11,7 +11,7 @@ is a *head* followed by the value. The head has one of five forms, which are tol
 
 The form "first" is for a key's first put, and has no marker. Its revision is big-endian and at most REVISION_MAX, so
 its first byte is below 0x80. The other forms are little-endian. A timed head begins like a full one, so `_FULL` can
-read both. `revision` is that of the key's last change, and its *version* counts its puts since it was created.
+read both. `revision` is that of the key's last change, and `version` counts its puts since it was created.
 
 Level 1 (storage/levels.py) had no versions, and writes the form "first" for every put. At later levels those stored
 values simply read as version 1, so they need no rewrite, and all servers agree on the versions.

@@ -1,19 +1,17 @@
 """One index of one table: which entries a row has in it, and how they change. indexes.py keeps all indexes.
 
-An index is a sorted map from *sort keys* to *stubs*. A row's *entry* is its indexed values as text, each ending in "#".
-A sort key is an entry followed by the row's name, such as `sOslo#ann` for the row `ann` in an index on `city`, where
-"s" marks a string. A stub holds only the row's deadline, so that a read can skip the entries of expired rows without
-looking the rows up. Most rows have no deadline, and share the stub LASTING.
+An index is a sorted map from sort keys to stubs. A stub holds the row's deadline so that a read can skip the entries of
+expired rows without looking the rows up. Most rows have no deadline, and share the stub LASTING.
 
 A row has one entry, or none if its value cannot be indexed. If the definition `has_list`, the index is on the items of
 a list field, and the row has an entry for each different item.
 
-A build has two kinds of progress. The *cursor* moves through the table alike on every server, and the index is *ready*
-when the cursor reaches the end. Meanwhile, each server does the real work at its own pace. It reads all rows into a
+A build has two kinds of progress. The cursor moves through the table alike on every server, and the index is ready when
+the cursor reaches the end. Meanwhile, each server does the real work at its own pace. It reads all rows into a
 `Sorter`, and then merges them into the entries in rising order. During that merge, a write changes the entries below
 the sorter's position directly, and passes the others to the sorter.
 
-A *tree* is a row's decoded JSON. An index's `table` is the prefix of its rows, and its `key` holds its definition.
+An index's `table` is the prefix of its rows, and its `key` holds its definition.
 """
 
 from collections.abc import Iterable, Iterator, Sequence

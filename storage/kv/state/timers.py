@@ -2,12 +2,10 @@
 
 The timers follow from the stored values alone, so every server expires the same keys in the same order.
 
-A *waiting item* is an item of a queue that is delayed, or *claimed* by a consumer. At its deadline it returns to its
-queue, whereas any other key is deleted.
+At its deadline, a waiting item returns to its queue, whereas any other key is deleted.
 
-There are two clocks. Most deadlines are a *wall time*, which is the time of day. From level 5 on, a claim ends by the
-*log's time* instead, which stands still during an outage. Its deadline is stored as LOG_TIME_BASE plus that time, and
-so is above every wall time.
+Most deadlines are a wall time. From level 5 on, a claim ends by the log's time instead. Its deadline is stored as
+LOG_TIME_BASE plus that time, and so is above every wall time.
 """
 
 from collections.abc import Iterator

@@ -7,9 +7,9 @@ The base class (sorted_map.py) keeps its pairs in the list `_segments`, with the
 `_firsts`. A `number` is a position in those lists, and `_numbers_of` is the slice of them that a range touches.
 `_deadlines` runs parallel to both, so this class overrides each method that adds, splits or joins segments.
 
-A stored value has a deadline if its first byte is IS_TIMED. A key is *overdue* if its deadline is not after the
-*cutoff*, and *live* otherwise. `step` is 1 for rising keys and -1 for falling ones. A *claim* is an item of a queue
-that a consumer has taken. Its deadline is usually in the log's time, and is stored as a number above all wall times.
+A stored value has a deadline if its first byte is IS_TIMED. The `live_` methods are about the keys that are not
+overdue. `step` is 1 for rising keys and -1 for falling ones. A claim's deadline is usually in the log's time, and is
+stored as a number above all wall times.
 """
 
 from array import array

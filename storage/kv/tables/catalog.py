@@ -10,12 +10,11 @@ Servers know no classes, so all of this follows from the layout of the keys unde
 A table may have millions of rows. So a walk reads the first key of a field, counts the others as a range, and skips
 them. An answer also ends after a bounded amount of work, and its `next` then says where to go on.
 
-`browse` answers with one page of names (classes or instances), of fields, of queues, or of rows. A *group* is a line of
-such a page, which stands for all keys with one prefix. A queue has a group for each state of its items. A *stray* key
-lies under the prefix, but fits no part of the layout. Keys to which the client has no right count as absent.
+`browse` answers with one page of names (classes or instances), of fields, of queues, or of rows. Each line but a row is
+a `Group`, which stands for all keys with one prefix. A *stray* key lies under the prefix, but fits no part of the
+layout. Keys to which the client has no right count as absent.
 
-A job can have a *key*, which shows as a *tag* in its item's name. A new job replaces the waiting job with that key, and
-is *blocked* while another job with that key runs. A blocked job is stored as a delayed item.
+A blocked job is stored as a delayed item.
 """
 
 import re
@@ -79,7 +78,7 @@ def browse(keys: Keyspace, query: Browse) -> Catalog | Failed:
 class _PermittedKeys:
     """The keys under a query's prefix that its rights cover.
 
-    A walk through them fetches a *window* of neighbouring keys at a time, and answers from that for as long as it can.
+    A walk through them fetches several neighbouring keys at a time, and answers from those for as long as it can.
     """
 
     def __init__(self, keys: Keyspace, query: Browse) -> None:
@@ -274,8 +273,8 @@ def _longest_blocked(view: _PermittedKeys, queue: str) -> CatalogRow | None:
 def _with_age(view: _PermittedKeys, job: CatalogRow, stored: bytes) -> CatalogRow:
     """Set the revision from which a job with a key has waited, which includes the wait of the jobs that it replaced.
 
-    If the job kept its item, that is the item's creation. Otherwise the key's *locator*, which the store keeps for all
-    jobs of one key, has noted the revision as `due_since`.
+    If the job kept its item, that is the item's creation. Otherwise the key's locator has noted the revision as
+    `due_since`.
     """
     view.searches += 1
     created = key_value(b"", stored).create_revision

@@ -1,17 +1,14 @@
 """What a commit does to jobs with a key (storage/kv/state/keyed_jobs.py).
 
-A program gives a job a *key* so that a new job replaces the waiting one with the same key. An *item* is the key in the
-store that holds a job. A *ready* item lies directly under its queue's prefix, whereas delayed, claimed and
-dead-lettered items lie elsewhere. So `item.startswith(queue)` tests whether an item is ready.
+"Key" means the job key here, and "item" the key in the store that holds a job. Only a ready item lies directly under
+its queue's prefix, so `item.startswith(queue)` tests whether an item is ready.
 
 A `KeyedCommit` does not say which job an append replaces, because appends read nothing and so never conflict. The store
 looks that up, and turns the commit into plain writes (`plain_writes`). Any commit can also delete a keyed item, as
 `cancel` and `popleft` do, and as a command does that is a job's handler. `note_deleted` follows those deletes.
 
-A job's key has a *locator* in the store, which names the item of its `waiting` job and of its `claimed` job. The
-locator's *notes* hold what the jobs pass on as they replace each other: their failures, whether the claimed job is
-cancelled, and the revision since which they have been due. A keyed item's name is its *place* in the queue, followed by
-a *tag* with the digest of the job's key.
+A locator's `notes` hold what the jobs pass on as they replace each other: their failures, whether the claimed job is
+cancelled, and the revision since which they have been due.
 
 `KeyedCommit.jobs` gives the new waiting job for each locator. That is a position in `appends`, or a key in `writes`
 such as that of a delayed item, or None for no job.

@@ -1,20 +1,18 @@
 """Reads ranges of indexes for fetches, and validates such reads for commits (commits.py).
 
-A client reads an index as if it were a range of keys, and such a read is a *lookup*. A *virtual key* is stored nowhere.
-It consists of the key of the index's definition, a slash and a *sort key*. The sort key is a row's *entry*, which is
-its indexed values as text, followed by the row's name. For the row `ann` in an index on `city`, that is:
+A client reads an index as if it were a range of keys, and such a read is a *lookup*. For the row `ann` in an index on
+`city`, the virtual key is:
 
     replicated/CLASS/INSTANCE/~index/TABLE/DIGEST/sOslo#ann
 
-An index maps each sort key to a *stub*, which has only the row's deadline. So a read looks up each row's stored value
-in the store. An index can be read once it is *ready*, which is when its build has set `next_row` to None.
+An index holds only stubs, so a read looks up each row's stored value in the store. An index can be read once it is
+ready.
 
 An index has only its present entries. To read it at an earlier revision, `Lookups` asks the history which rows have
 changed since. It leaves out the entries that those rows have now, and merges in the entries that they had then. If
 `ann` has since moved from Oslo to Rome, it hides `sRome#ann`, and adds `sOslo#ann` with her old stored value.
 
-A key is *overdue* from its deadline until the store removes it, and `view_of` hides the entries of such rows. A *frozen
-view* is a copy of the stored values that a long call reads at one revision.
+`view_of` hides the entries of overdue rows.
 
 The module also serves reservations, which need the virtual keys that a commit writes (`touched`) and the first key of a
 range (`first_sort_key`). And it answers a client's search for duplicates in an index (`first_duplicates`).
@@ -74,7 +72,7 @@ class _AtRevision(NamedTuple):
     def skip(self, span: Span, offset: int, *, reverse: bool) -> Span:
         """The part of a range that is left after its first `offset` sort keys."""
         if self.changed or self.before:
-            # The newer entries only give an estimate of the place, which `skip_near` corrects by counting.
+            # The newer entries only give an estimate of the position, which `skip_near` corrects by counting.
             return skip_near(self.entries, self.size, self.sort_keys, span, offset, reverse=reverse)
         return skip(self.entries, span, offset, reverse=reverse)
 

@@ -6,7 +6,7 @@ commit, or by the log's time if the owner has died. Reservations of the same key
 gets a short run of commits while the others sleep.
 
 For example, if A and B both lose on one row, A's reservation begins at once and B's 20 ms later. A runs again and
-commits, and can make further commits until B's reservation begins. From then on, A is *blocked* until B has committed.
+commits, and can make further commits until B's reservation begins. From then on, A has to wait until B has committed.
 
 The reservations of an instance form a queue. It is stored as JSON in an ordinary key, which exists only while there are
 some. A commit brings a `Ticket`, which names that key and the commit's owner. `apply_commit` (commits.py) then calls
@@ -19,7 +19,7 @@ before: `SpanReservations` (level 3), `Reservations` (level 4) and `FairReservat
 
 A queue of reservations is not a queue of jobs. `self._queue` and `self._queues` are the former, whereas `queue: str` is
 the prefix of a job queue's ready items. The two meet from level 5 on. Consumers take no items while a call has reserved
-them (`may_take_at`). Items that become due meanwhile are *held back* from that job queue, because they would make the
+them (`may_take_at`). Items that become due meanwhile are held back from that job queue, because they would make the
 call lose again (`reserved_ms`, `queues_held_for`).
 
 A ticket's `hold_ms` says for how long to reserve, and its `commit_ms` how long that client's commits take. A `Range`
@@ -75,7 +75,7 @@ class SpanReservation(Struct, forbid_unknown_fields=True):
     """One client's reservation of a range, as level 3 stores it.
 
     It holds from `from_ms` to `until_ms`, by the log's time. With an empty `end` it reserves no key, and only keeps its
-    owner's place in the queue.
+    owner's slot in the queue.
     """
 
     owner: int
@@ -193,7 +193,7 @@ class SpanReservations:
                 return _FULL_MS
             own = self._kind(ticket.owner, "", "", now, 0)
             self._claim(own, lost)
-            # The *rivals* are the reservations that overlap the new one, which begins some time after they do.
+            # The new reservation begins some time after those that overlap it.
             rivals = [
                 other.from_ms for other in self._queue if any(overlaps(own.ranges, *part) for part in other.ranges)
             ]
@@ -319,15 +319,16 @@ class FairReservations(Reservations):
     ever. Therefore the consumers of a job queue together get one reservation, whose owner is _CONSUMERS and whose
     `start` is the job queue's prefix. It has two stages:
 
-    1. It is a *place* while its `end` is empty. The consumers wait for the calls ahead of it, but not for later ones.
-    2. It becomes a *turn* after that wait, and lasts about as long again. A turn is at the front, so no call holds the
-       consumers up. Its `end` is set, so it overlaps the reservations of the items, and their calls wait for it.
+    1. It only keeps their slot while its `end` is empty. The consumers wait for the calls ahead of it, but not for
+       later ones.
+    2. It becomes their round after that wait, and lasts about as long again. A round is at the front, so no call holds
+       the consumers up. Its `end` is set, so it overlaps the reservations of the items, and their calls wait for it.
     """
 
     def holder(self, queue: str) -> SpanReservation | None:
         """The first reservation that keeps a job queue's consumers waiting.
 
-        It has begun, covers some of the items, and is ahead of the consumers' place if they have one.
+        It has begun, covers some of the items, and is ahead of the consumers' slot if they have one.
         """
         ahead = takewhile(lambda held: (held.owner, held.start) != (_CONSUMERS, queue), self._queue)
         now, span = self._keys.time_ms, _all_of(queue)
@@ -336,9 +337,9 @@ class FairReservations(Reservations):
     def admit(self, claim: Claim) -> bool:
         """Whether a consumer may take items now. Its `Claim` has one token for each item that it wants.
 
-        - If a call holds the consumer up, and there are items to wait for, the consumers get a place.
-        - If the consumer is admitted and will take all ready items, the place or turn is no longer needed.
-        - If it is admitted and leaves items for the others, their place becomes a turn.
+        - If a call holds the consumer up, and there are items to wait for, the consumers get a slot.
+        - If the consumer is admitted and will take all ready items, the slot or round is no longer needed.
+        - If it is admitted and leaves items for the others, their slot becomes a round.
         """
         now, span = self._keys.time_ms, _all_of(claim.queue)
         slot = next((slot for slot in self._consumers() if slot.start == claim.queue), None)
@@ -346,7 +347,7 @@ class FairReservations(Reservations):
         ready = self._keys.visible.count(*map(key_bytes, span))
         if not is_free:
             if ready and not slot:
-                # The place goes to the end. In a full queue it replaces the last call, which has to book again.
+                # The slot goes to the end. In a full queue it replaces the last call, which has to book again.
                 self._queue.insert(RESERVATIONS_MAX - 1, Reservation(_CONSUMERS, span[0], "", now, now + HOLD_MAX_MS))
                 del self._queue[RESERVATIONS_MAX:]
         elif slot and ready <= len(claim.tokens):
@@ -357,16 +358,16 @@ class FairReservations(Reservations):
         return is_free
 
     def book(self, lost: list[Range], reads: list[Range], blocker: SpanReservation | None) -> int:
-        """As at level 4. A call that has lost on items also waits for the end of their consumers' turn."""
+        """As at level 4. A call that has lost on items also waits for the end of their consumers' round."""
         now, wait_ms = self._keys.time_ms, super().book(lost, reads, blocker)
         own = self.own()
         for slot in self._consumers():
             if own and self._ticket.hold_ms > 0 and overlaps(own.ranges, *_all_of(slot.start)):
                 # The consumers have waited a whole cycle for this call, and it has lost although nobody blocks it.
-                # Their waiting does not help the call, so they get their turn.
+                # Their waiting does not help the call, so they get their round.
                 if not (slot.end or blocker) and now >= max(slot.from_ms, own.from_ms) + _CYCLE_MS:
                     self._begin_round(slot)
-                if slot.end:  # It is the consumers' turn, so the call waits, and its reservation has to last longer.
+                if slot.end:  # It is the consumers' round, so the call waits, and its reservation has to last longer.
                     wait_ms = max(wait_ms, min(slot.until_ms - now, _CYCLE_MS))
                     self.hold(wait_ms, goes_last=False)
         return wait_ms
@@ -375,18 +376,18 @@ class FairReservations(Reservations):
         return [held for held in self._queue if held.owner == _CONSUMERS]
 
     def _begin_round(self, slot: SpanReservation) -> None:
-        """Turn the consumers' place into a turn, which lasts as long as they have waited, and at most _CYCLE_MS."""
+        """Turn the consumers' slot into a round, which lasts as long as they have waited, and at most _CYCLE_MS."""
         now = self._keys.time_ms
         slot.end, slot.until_ms = _all_of(slot.start)[1], now + min(now - slot.from_ms, _CYCLE_MS)
         self._queue.sort(key=lambda held: held is not slot)  # It moves to the front.
 
     def _save(self, revision: int) -> None:
         if all(held.owner == _CONSUMERS for held in self._queue):
-            self._queue = []  # Consumers need no place while no call has a reservation.
+            self._queue = []  # Consumers need no slot while no call has a reservation.
         super()._save(revision)
 
     def _claimed(self, reservation: SpanReservation) -> list[Range]:
-        """The consumers' place blocks no commit. It only orders them among the calls."""
+        """The consumers' slot blocks no commit. It only orders them among the calls."""
         return [] if reservation.owner == _CONSUMERS else super()._claimed(reservation)
 
     def _next_row(self, start: str, end: str) -> Range | None:
@@ -404,7 +405,7 @@ class FairReservations(Reservations):
         if end.endswith("\0"):  # A rising scan has stopped at the row `end[:-1]`.
             row = self._first_row(max(start, end[:-1]), last, reverse=False)
         else:
-            # A *tail* goes from a row to the end of its prefix, as ("q/7", "q0") does. A falling scan has stopped at
+            # If a range goes from a row to the end of its prefix, as ("q/7", "q0") does, a falling scan has stopped at
             # that row, and would now stop there or at the next lower row. Any other range may be of a falling scan, or
             # of a scan that has read all of it. The last row below `end` suits both: it adds nothing while the range
             # has rows, and is the next lower row once the range is empty.
@@ -449,7 +450,7 @@ class WideReservations:
         return next(filter(None, self._blockers.values()), None)
 
     def book(self, lost: list[Range], reads: list[Range], _: SpanReservation | None) -> int:
-        """Reserve in each queue in which the commit has lost, is blocked or has a place; returns the ms to wait."""
+        """Reserve in each queue in which the commit has lost, is blocked or has a slot; returns the ms to wait."""
         lost_in, reads_in, blockers = self._by_instance(lost), self._by_instance(reads), self._blockers
         queues = {
             instance: queue

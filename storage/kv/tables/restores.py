@@ -1,33 +1,29 @@
 """Restores one instance while the others serve, from level 11 on (storage/kv/messages/restore_protocol.py).
 
 A client drives the first two stages with commands (`apply_restore`). The servers complete the other two without it, in
-*steps*, each of which is an entry of the log (`take_restore_step`). `instance` is the prefix of the instance's keys.
+steps (`take_restore_step`). `instance` is the prefix of the instance's keys.
 
-1. The client uploads the old state in compressed *parts*, which are stored as keys outside the instance. Calls go on
+1. The client uploads the old state in compressed parts, which are stored as keys outside the instance. Calls go on
    meanwhile. An upload that gets no command for IDLE_MS is dropped.
 2. The client commits the upload, which closes the instance: calls wait, as they do during a large delete.
 3. Steps go through the instance and write what differs from the parts. These are ordinary changes at new revisions, so
    indexes, watches, backups and the validation of commits follow them as they follow any other write.
-4. Further steps add the *waiting items*, which are the delayed and claimed items of queues. They come last because they
-   move to their queues by themselves when they are due. A claimed item returns to its queue at once, so that a handler
-   which is still running has lost its claim.
+4. Further steps add the waiting items. They come last because they move to their queues by themselves when they are
+   due. A claimed item returns to its queue at once, so that a handler which is still running has lost its claim.
 
 A *patch* is a part that stands only for the ranges that differ. Patches of tables may also follow the waiting items.
 
 Three kinds of keys do not go back: a counter of `Table.add` only rises, the folder of the indexes only gains keys, and
 a key with a lease stays unless the backup has that key.
 
-A *plan*, which is a key outside the instance, says how far the restore has come. Its phase is "uploading" in stage 1,
-"rows" in stage 3, "items" in stage 4, and then "done". `plan.parts` counts the uploaded parts, `plan.part` is the
+The `RestorePlan`, in a key outside the instance, says how far the restore has come. Its phase is "uploading" in stage
+1, "rows" in stage 3, "items" in stage 4, and then "done". `plan.parts` counts the uploaded parts, `plan.part` is the
 number of the part that the next step uses, and `plan.cursor` is the key at which that step goes on. The cursor and the
 keys in a part lack the instance's prefix.
 
-Before it commits, a client may *hold* the instance, which stops the calls' commits for HOLD_MS, so that their last
-writes can be backed up. During stages 3 and 4, the instance has a *marker* key, by which a reader of a backup can tell
-that the instance is a mixture of two states.
-
-A key is *overdue* if its deadline has passed but it is not removed yet. Such a key must not be written, so each writer
-first removes it with `keys.settle`. `keys.overdue_ms` is 0 while no key is overdue.
+Before it commits, a client may stop the calls' commits for HOLD_MS ("hold"), so that their last writes can be backed
+up. During stages 3 and 4, the instance has a key by which a reader of a backup can tell that the instance is a mixture
+of two states.
 """
 
 from collections.abc import Iterator
@@ -171,7 +167,7 @@ def _part_in(instance: bytes, data: bytes, *, may_be_patch: bool = True) -> Inst
 
 
 def _is_being_deleted(keys: Keyspace, instance: bytes) -> bool:
-    """Whether a large delete (a *sweep*) is under way in the instance, or among the plans and parts of restores."""
+    """Whether a large delete is under way in the instance, or among the plans and parts of restores."""
     spans = prefix_span(instance), prefix_span(RAW_RESTORES)
     return any(sweep.start < end and start < sweep.end for sweep in keys.sweeps for start, end in spans)
 
@@ -180,7 +176,7 @@ def _is_being_deleted(keys: Keyspace, instance: bytes) -> bool:
 
 
 def take_restore_step(keys: Keyspace) -> None:
-    """Go on with a replacement, or else remove some *abandoned* parts, which no plan needs any more.
+    """Go on with a replacement, or else remove some parts that no plan needs any more.
 
     Of several instances that are being replaced, the one with the fewest parts left goes first.
     """

@@ -1,7 +1,7 @@
 """Keeps unique indexes unique, whoever writes. These rules hold from level 10 on.
 
-1. An index is unique if its *flag* exists, which is a key beside its definition (storage/kv/messages/layout.py). To a
-   lower level the flag is an ordinary key, so a program can store it before the level rises.
+1. An index is unique if its flag exists (storage/kv/messages/layout.py). To a lower level the flag is an ordinary key,
+   so a program can store it before the level rises.
 2. A command is refused if it gives a row a value that the row did not have, and that another row has after the command.
    So two rows may swap their values, and rows that already share a value may keep it.
 3. As in SQL, any number of rows may have a value with None in it. An expired row has no value.
@@ -10,13 +10,10 @@
 
 Duplicates can be older than the flag, or come with a restore. `DuplicateSearch` finds those for `health`.
 
-A row's *entry* is its indexed values as text, each ending in "#", such as `sOslo#` for the string "Oslo". A row has
-several entries if a list is indexed. `index.entries` is a map of *sort keys*, each of which is an entry followed by the
-row's name, such as `sOslo#ann`. So rows with the same value are neighbours. Clients read an index as *virtual keys*,
-which are the sort keys behind the key of the index's definition, `index.key`.
+`index.entries` is a map of sort keys, so rows with the same value are neighbours. A row has several entries if a list
+is indexed.
 
-An index is *ready* when its build has ended, which sets `next_row` to None. `view_of` hides the entries of rows that
-have expired but are not removed yet.
+`view_of` hides the entries of overdue rows.
 """
 
 from collections.abc import Collection, Mapping

@@ -1,8 +1,6 @@
 """Gives a unique index to every instance of its class, from level 11 on.
 
-An index belongs to one instance, where a key holds its *definition*. The index is unique if a second key, its *flag*,
-exists beside that one. A *rule* is the definition of a unique index, stored once for the whole class under an empty
-instance name:
+A definition and its flag belong to one instance, whereas a rule is stored once for the whole class:
 
     replicated/CLASS//~index/TABLE/DIGEST                  the rule
     replicated/CLASS/INSTANCE/~index/TABLE/DIGEST          the definition

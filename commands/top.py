@@ -1,6 +1,6 @@
 """The command `top`: members, roles, lag and throughput, kept up to date on a terminal.
 
-Every second we take a `Sample` of one server's answers to four requests. The rates come from the difference between two
+Every second we take a `ServerSample` of the answers to four requests. The rates come from the difference between two
 samples. Committed entries are those of the whole cluster, and requests those of this server's clients.
 
 If the output is not a terminal, or --format asks for something other than a table, we take two samples and print once.

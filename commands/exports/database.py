@@ -404,7 +404,7 @@ class Database:
         for table in self._tables.values():
             yield from table.warnings()
         unknown: dict[str, list[str]] = {}
-        for name, field, _ in (place for place, converter in self._converters.items() if not converter):
+        for name, field, _ in (column for column, converter in self._converters.items() if not converter):
             # The first key for a class's shapes is outside of its prefix, where a limited key file may not read.
             is_visible = shape_keys(f"{ROOT}{name}/")[0].startswith(readable)
             why = "no shape is stored for them" if is_visible else "your key file may not read the shape of their class"

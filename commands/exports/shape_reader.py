@@ -163,8 +163,8 @@ class ShapeReader:
         except TypeError, ValueError:
             return None
 
-    def _has_note(self, how: str, place: str) -> bool:
-        return (self._field, place, how) in self._coercions
+    def _has_note(self, how: str, location: str) -> bool:
+        return (self._field, location, how) in self._coercions
 
     def _key_type(self, kind: Type) -> Any:
         """The Python type from which `KeyCodec` learns how the table spells its keys."""
@@ -177,15 +177,15 @@ class ShapeReader:
             return type(members[0])
         return Enum("Key", {f"m{number}": member for number, member in enumerate(members)})
 
-    def _type(self, kind: Type, place: str, *, is_lax: bool) -> Any:
+    def _type(self, kind: Type, location: str, *, is_lax: bool) -> Any:
         """Translate a type of the shape into a type of msgspec. is_lax: whether it is inside a Pydantic model.
 
         Every type is treated as a union, perhaps of one option. Its records, its enum members and its other options are
         translated separately, and then joined again.
         """
-        if self._is_lenient and self._has_note(CONVERTED, place) and not self._has_only_model_types(kind, place):
+        if self._is_lenient and self._has_note(CONVERTED, location) and not self._has_only_model_types(kind, location):
             return Any
-        is_lax |= self._has_note(LAX, place)
+        is_lax |= self._has_note(LAX, location)
         records = [option.name for option in kind.options() if option.kind == "record"]
         tags = [{*self._shape.records[name].tags()} for name in records]
         # A tag is a field with one fixed value. msgspec demands it only in a union, where it tells the records apart.
@@ -193,31 +193,33 @@ class ShapeReader:
         shared = set.intersection(*tags) if len(tags) > 1 and not is_lax else set()
         options = [self._record(name, shared if len(shared) == 1 else (), is_lax=is_lax) for name in records]
         others = [option for option in kind.options() if option.kind not in ("record", "member")]
-        options += [self._other_type(option, place, is_lax=is_lax) for option in others]
+        options += [self._other_type(option, location, is_lax=is_lax) for option in others]
         if members := _members(kind):
-            options.append(self._choice(members, place, is_lax=is_lax))
+            options.append(self._choice(members, location, is_lax=is_lax))
         return _union(options)
 
-    def _other_type(self, kind: Type, place: str, *, is_lax: bool) -> Any:
+    def _other_type(self, kind: Type, location: str, *, is_lax: bool) -> Any:
         """The type for a scalar or a collection, from the first of three translations that applies."""
-        if named := self._of_name(kind, place):
+        if named := self._of_name(kind, location):
             return named
-        if is_lax and (of_model := self._of_model(kind, place)):
+        if is_lax and (of_model := self._of_model(kind, location)):
             return of_model
-        return self._limited(self._plain(kind, place, is_lax=is_lax), kind, place, is_lax=is_lax)
+        return self._limited(self._plain(kind, location, is_lax=is_lax), kind, location, is_lax=is_lax)
 
-    def _schemas(self, place: str) -> set[str]:
-        """The digests of the code that converts the values at a place."""
+    def _schemas(self, location: str) -> set[str]:
+        """The digests of the code that converts the values at a location."""
         return {
-            how for field, at, how in self._coercions if (field, at) == (self._field, place) and how.startswith(SCHEMA)
+            how
+            for field, at, how in self._coercions
+            if (field, at) == (self._field, location) and how.startswith(SCHEMA)
         }
 
-    def _has_only_model_types(self, kind: Type, place: str) -> bool:
+    def _has_only_model_types(self, kind: Type, location: str) -> bool:
         """Whether the only code that converts values here belongs to types that we can have Pydantic check."""
-        # The place must have some digest, and each of its digests must be that of such a type.
-        return self._follows_models and set() < self._schemas(place) <= _notes_of_model_types(kind)
+        # The location must have some digest, and each of its digests must be that of such a type.
+        return self._follows_models and set() < self._schemas(location) <= _notes_of_model_types(kind)
 
-    def _of_name(self, kind: Type, place: str) -> Any:
+    def _of_name(self, kind: Type, location: str) -> Any:
         """The type for a class of which the shape has only the name, such as `HttpUrl`; None for any other kind."""
         if kind.kind in _KNOWN_KINDS:
             return None
@@ -227,8 +229,8 @@ class ShapeReader:
         known = model_type(kind.kind, is_lenient=self._is_lenient)
         if self._is_lenient:
             # The program may have added a validator, or have its own class of that name. So we refuse a value only if
-            # the type has digests, and the place has exactly the same ones.
-            is_proven = known and self._follows_models and set() < known.notes == self._schemas(place)
+            # the type has digests, and the location has exactly the same ones.
+            is_proven = known and self._follows_models and set() < known.notes == self._schemas(location)
             return _checked(known.check) if known and is_proven else Any
 
         def check(tree: Any) -> None:
@@ -236,16 +238,16 @@ class ShapeReader:
                 known.check(tree)
             # The check of the bare type knows nothing of the field's constraints.
             if not known or kind.limits:
-                self._note_unchecked(place, str(kind))
+                self._note_unchecked(location, str(kind))
 
         return _checked(check)
 
-    def _note_unchecked(self, place: str, what: str) -> None:
-        """Add the field at a place to `unchecked`. what: the type or the constraint that could not be checked."""
-        name = ".".join(filter(None, (self._field, place.removesuffix(KEYS))))
+    def _note_unchecked(self, location: str, what: str) -> None:
+        """Add the field at a location to `unchecked`. what: the type or the constraint that could not be checked."""
+        name = ".".join(filter(None, (self._field, location.removesuffix(KEYS))))
         self.unchecked.add(f"{name} ({what})")
 
-    def _matches(self, place: str, pattern: str, text: str) -> bool | None:
+    def _matches(self, location: str, pattern: str, text: str) -> bool | None:
         """Whether a text matches a field's pattern. If we cannot tell, return None and note it as unchecked."""
         # Rust's engine is the usual one, so its verdict is enough for a warning. Only a refusal needs proof.
         needs_proof = self._is_lenient
@@ -253,13 +255,13 @@ class ShapeReader:
         if trusts_rust and (found := rust_matches(pattern, text)) is not None:
             return found
         if (found := any_engine_matches(pattern, text)) is None:
-            self._note_unchecked(place, "its pattern")
+            self._note_unchecked(location, "its pattern")
         return found
 
-    def _model_key(self, kind: Type, place: str) -> Any:
+    def _model_key(self, kind: Type, location: str) -> Any:
         """The type for the keys of a dict in a Pydantic model, which reads them from their texts."""
         # A lenient reader takes any key, unless it follows models and a note says that Pydantic reads these keys.
-        if self._is_lenient and not (self._follows_models and self._has_note(LAX, place)):
+        if self._is_lenient and not (self._follows_models and self._has_note(LAX, location)):
             return str
         members = _members(kind)
         is_choice = len(members) == len(kind.options()) and {*map(type, members)} in ({str}, {int})
@@ -267,16 +269,16 @@ class ShapeReader:
         if not self._is_lenient and kind.kind in ("bool", "float", "timedelta"):
             return _checked(partial(model_values.check_scalar, kind.kind, kind.limits))
         # A scalar, or a choice among only strings or only ints, is read like a value. Other keys stay unchecked.
-        if (is_choice and not self._has_note(FLAG, place)) or not (
+        if (is_choice and not self._has_note(FLAG, location)) or not (
             kind.of or members or kind.kind in ("record", "None")
         ):
-            return self._type(kind, place, is_lax=True)
-        return _checked(lambda _: self._note_unchecked(place, "its keys"))
+            return self._type(kind, location, is_lax=True)
+        return _checked(lambda _: self._note_unchecked(location, "its keys"))
 
-    def _choice(self, members: list[Any], place: str, *, is_lax: bool) -> Any:
+    def _choice(self, members: list[Any], location: str, *, is_lax: bool) -> Any:
         """The type for the members of an enum or a Literal, or Any if the class may convert other values to them."""
         kinds = {*map(type, members)}
-        if kinds == {int} and self._has_note(FLAG, place):
+        if kinds == {int} and self._has_note(FLAG, location):
             # No combination of members is above this number. msgspec's bounds must fit into 64 bits.
             all_bits = reduce(or_, members)
             return Annotated[int, Meta(ge=0, le=all_bits)] if 0 <= all_bits < 1 << 63 else int
@@ -288,51 +290,51 @@ class ShapeReader:
         # msgspec has no Literal for other members, such as floats.
         return Any if self._is_lenient else _checked(partial(_check_among, members))
 
-    def _of_model(self, kind: Type, place: str) -> Any:
+    def _of_model(self, kind: Type, location: str) -> Any:
         """The type for a scalar in a Pydantic model, if no type of msgspec can stand for it; else None."""
         # Follow Pydantic's conversions, such as that of "7" to 7.
         if self._follows_models and kind.kind in model_values.KINDS:
-            limits, matches = self._enforced(kind, place), partial(self._matches, place)
+            limits, matches = self._enforced(kind, location), partial(self._matches, location)
             return _checked(partial(model_values.check_scalar, kind.kind, limits, matches=matches))
         # msgspec would ignore the constraints of a Decimal, and take NaN.
         if not self._is_lenient and kind.kind == "Decimal":
             return _checked(partial(model_values.check_own_decimal, kind.limits))
         return None
 
-    def _enforced(self, kind: Type, place: str) -> dict[str, str]:
+    def _enforced(self, kind: Type, location: str) -> dict[str, str]:
         """The constraints that a Pydantic model checks on a stored value."""
         return {
             name: text
             for name, text in kind.limits.items()
             if self._strictness is Strictness.WITHIN_ALL_LIMITS
-            or self._has_note(enforced(kind.kind, name, text), place)
+            or self._has_note(enforced(kind.kind, name, text), location)
         }
 
-    def _plain(self, kind: Type, place: str, *, is_lax: bool) -> Any:
+    def _plain(self, kind: Type, location: str, *, is_lax: bool) -> Any:
         """The type for a collection or a scalar, without its constraints. A set is a list in JSON."""
-        parts = tuple(self._type(part, place, is_lax=is_lax) for part in kind.of)
+        parts = tuple(self._type(part, location, is_lax=is_lax) for part in kind.of)
         if kind.kind == "dict":
-            return GenericAlias(dict, (self._model_key(kind.of[0], place + KEYS) if is_lax else parts[0], parts[1]))
+            return GenericAlias(dict, (self._model_key(kind.of[0], location + KEYS) if is_lax else parts[0], parts[1]))
         if kind.kind in ("list", "set", "tuple"):
             return GenericAlias(tuple if kind.kind == "tuple" else list, parts)
         of_model = _LAX_SCALARS if self._is_lenient else _MODEL_SCALARS
         return (of_model if is_lax else _SCALARS).get(kind.kind, Any)
 
-    def _limited(self, plain: Any, kind: Type, place: str, *, is_lax: bool) -> Any:
+    def _limited(self, plain: Any, kind: Type, location: str, *, is_lax: bool) -> Any:
         """Add to the type `plain` those constraints of `kind` that this reader enforces."""
         texts = kind.limits
         if is_lax and self._follows_models and kind.kind in ("list", "set", "dict"):
-            texts = self._enforced(kind, place)
+            texts = self._enforced(kind, location)
             if kind.kind != "list":  # Pydantic counts after it has merged equal items.
                 texts.pop("max_length", None)
         # Nothing proves that the class enforces them. A model's scalars are checked in `_of_model`, if at all.
-        elif self._is_lenient and (is_lax or not self._has_note(LIMITED, place)):
+        elif self._is_lenient and (is_lax or not self._has_note(LIMITED, location)):
             texts = {}
         if not texts:
             return plain
         # This pattern is not msgspec's, which would match it with Python's `re` (see patterns.py).
-        if "pattern" in texts and plain is str and (is_lax or not self._has_note(LIMITED, place)):
-            return _checked(partial(model_values.check_own_text, texts, partial(self._matches, place)))
+        if "pattern" in texts and plain is str and (is_lax or not self._has_note(LIMITED, location)):
+            return _checked(partial(model_values.check_own_text, texts, partial(self._matches, location)))
         try:
             # A shape has each limit as Python's text for it, such as "5" or "True".
             limits = {
@@ -355,9 +357,9 @@ class ShapeReader:
         required = {*record.required, *tags}
         fields = []
         for number, field in enumerate(record.positions or record.fields):
-            place = record.key_of(field)
-            kind = self._type(record.fields[place], field, is_lax=is_lax)
-            default = msgspec.NODEFAULT if place in required else None
+            step = record.key_of(field)
+            kind = self._type(record.fields[step], field, is_lax=is_lax)
+            default = msgspec.NODEFAULT if step in required else None
             # A stored name need not be an identifier, so the Struct's own names are just numbers.
             fields.append((f"f{number}", kind, msgspec.field(name=field, default=default)))
         # Old rows may still have a field that the class has declared as dropped, so unknown members must pass.

@@ -48,7 +48,7 @@ _decode: Final = msgspec.json.Decoder(float_hook=float).decode
 """The hook accepts a number that is too large for a float, as a Decimal may be."""
 
 _Member = tuple[str, str]
-"""A place, as in a `CoercionNote`, and the name of a member there."""
+"""A location, as in a `CoercionNote`, and the name of a member there."""
 
 
 class UnreadMembers:
@@ -103,7 +103,8 @@ class _Option(NamedTuple):
         return self.shape.records[self.declared.name] if self.declared.kind == "record" else None
 
     def named_parts(self, form: type) -> dict[str, tuple[str | None, Type]]:
-        """The place and type at each name of an object, or at each position of an array. A tuple has no places."""
+        """The location and type at each name of an object, or at each position of an array. A tuple has no
+        locations."""
         if (record := self.record) and (record.positions is None) == (form is dict):
             steps = {record.key_of(name): name for name in record.positions or record.fields}
             return {step: (name, record.fields[step]) for step, name in steps.items()}
@@ -119,7 +120,7 @@ class _Option(NamedTuple):
 
 
 class _Node:
-    """A position in a row, with all types that it has in any union or release. path: the places that lead to it.
+    """A position in a row, with all types that it has in any union or release. path: the locations that lead to it.
 
     Inner nodes are made when a row first needs them, because a record can contain itself.
     """
@@ -158,8 +159,8 @@ class _Node:
 
     def explain(self, name: str) -> str:
         """What is wrong with a member, and which name was probably meant."""
-        place = self._path[-1]
-        text = f"the class does not read the member {shown(name)}" + (f" in {shown(place)}" if place else "")
+        location = self._path[-1]
+        text = f"the class does not read the member {shown(name)}" + (f" in {shown(location)}" if location else "")
         text += self.doubt
         if name in self._renamed:
             return f"{text}; write {shown(self._renamed[name])}, which is the stored name of that field"
@@ -182,11 +183,11 @@ class _Node:
             return ', unless it has a validator for it or extra="allow"'
         return ", unless it has a validator for it" if CONVERTED in on_the_way else ""
 
-    def _notes(self, *places: str) -> set[str]:
-        return {how for field, place, how in self._coercions if field == self._field and place in places}
+    def _notes(self, *locations: str) -> set[str]:
+        return {how for field, location, how in self._coercions if field == self._field and location in locations}
 
-    def _names_in_notes(self, place: str, prefix: str) -> set[str]:
-        return {how.removeprefix(prefix) for how in self._notes(place) if how.startswith(prefix)}
+    def _names_in_notes(self, location: str, prefix: str) -> set[str]:
+        return {how.removeprefix(prefix) for how in self._notes(location) if how.startswith(prefix)}
 
     def _extra_notes(self) -> set[str]:
         return self._notes(self._path[-1]) & {EXTRA_ALLOWED, EXTRA_UNREAD}
@@ -230,19 +231,19 @@ class _Node:
         """The nodes for those names or positions that can hold records, and the node for all others."""
         if form not in self._inner:
             items = [_Option(option.shape, item) for option in self._options if (item := option.item_type(form))]
-            places: dict[str, str | None] = {}
+            locations: dict[str, str | None] = {}
             types: dict[str, list[_Option]] = {}
             for option in self._options:
-                for step, (place, part) in option.named_parts(form).items():
-                    places.setdefault(step, place)
+                for step, (location, part) in option.named_parts(form).items():
+                    locations.setdefault(step, location)
                     types.setdefault(step, []).append(_Option(option.shape, part))
-            named = {step: self._node(places[step], types[step] + items) for step in types}
+            named = {step: self._node(locations[step], types[step] + items) for step in types}
             self._inner[form] = (
                 {step: node for step, node in named.items() if node.has_records},
                 self._node(None, items),
             )
         return self._inner[form]
 
-    def _node(self, place: str | None, types: list[_Option]) -> _Node:
-        """Make a node for these types. place: the field that leads to it, or None if it has this node's path."""
-        return _Node(self._field, self._coercions, self._path if place is None else (*self._path, place), types)
+    def _node(self, location: str | None, types: list[_Option]) -> _Node:
+        """Make a node for these types. location: the field that leads to it, or None if it has this node's path."""
+        return _Node(self._field, self._coercions, self._path if location is None else (*self._path, location), types)

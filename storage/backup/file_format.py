@@ -27,7 +27,7 @@ The number in the magic is not a version, but names one of four variants:
 3. Variant 1 for etcd's clients, followed by what those clients look for: zeros up to a multiple of 512 bytes, and the
    SHA-256 of all bytes so far.
 4. Variant 1 or 2, compressed. Each payload is a zstd frame that states its size. The length and the CRC are those of
-   the frame, so damage is found before anything is unpacked.
+   the compressed bytes, so damage is found before anything is unpacked.
 """
 
 from collections.abc import Iterator

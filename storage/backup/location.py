@@ -33,7 +33,7 @@ _REGION: Final = re.compile(r"[\w-]*", re.ASCII)
 
 
 class LocationError(QuorateError):
-    """A text names no place for backups."""
+    """A text names no location for backups."""
 
     exit_code = 2
 
@@ -108,7 +108,7 @@ def _parse_folder(text: str) -> Path:
 
 
 def _as_typed(text: str) -> Path | Bucket | None:
-    """The place that 0.4.0 used for this URL, with blanks and comments as part of it. None if it is not valid so."""
+    """The location that 0.4.0 used for this URL, with blanks and comments as part of it. None if it is not valid so."""
     text = text.strip("\r\n\ufeff")
     try:
         return _parse_url(text) if text.isprintable() and not is_quoted(text) else None
@@ -134,7 +134,7 @@ def _parse_url(text: str) -> Path | Bucket:
 
 
 def anchored(text: str) -> str:
-    """Make a folder's path absolute, so that a process with another working directory finds the same place."""
+    """Make a folder's path absolute, so that a process with another working directory finds the same folder."""
     return str(_parse_folder(text).absolute()) if text and not is_url(text) else text
 
 

@@ -1,8 +1,8 @@
 """The table in raft.db that holds Raft's log. Each row is an entry with its checksum.
 
 The anchor is stored elsewhere in raft.db, together with the log's last index, so the caller passes both in. Saving a
-snapshot only moves the anchor, and leaves the rows up to it as garbage, because deleting a long log at once would block
-the server.
+snapshot only moves the anchor, and leaves the rows up to it as garbage for later writes, because deleting a long log at
+once would block the server.
 
 `load` reads the log, and stops at the first damage. `scan` is slower, and reports all damage.
 """

@@ -176,8 +176,7 @@ def _base_footer(keys: Keyspace) -> BaseFooter:
 
 
 def _keyspace_of(revision: int, stored_values: ValueMap, changes: list[KeyChange], footer: BaseFooter) -> Keyspace:
-    """The store of a loaded snapshot. All its changes become one history chunk of the history, which keeps them in
-    columns."""
+    """The store of a loaded snapshot. All its changes become one chunk of the history, which keeps them in columns."""
     history_chunks = []
     if changes:
         columns = zip(*map(astuple, changes), strict=True)
@@ -201,7 +200,7 @@ def _change_bytes(change: KeyChange) -> bytes:
 
 
 def _stored_length(stored: bytes | None) -> int:
-    """One more than the stored value's length, so that 0 can stand for no stored value."""
+    """One more than the length, so that 0 can stand for None."""
     return 0 if stored is None else len(stored) + 1
 
 

@@ -28,7 +28,7 @@ QKV3: Final = b"QKV3"
 QKV4: Final = b"QKV4"
 """Level 2: keys as bytes."""
 QKV5: Final = b"QKV5"
-"""From level 3 on: the history in history chunks."""
+"""From level 3 on: the history in chunks."""
 QKV6: Final = b"QKV6"
 """From level 4 on: QKV5 with a `TimedFooter` too, for deadlines and indexes."""
 QKV7: Final = b"QKV7"
@@ -38,8 +38,8 @@ QKV8: Final = b"QKV8"
 
 MAGIC_BYTES: Final = 4
 HEADER: Final = Struct(">QQI")
-"""Follows the magic: the store's revision, the number of keys, and the number of history chunks in the history. QKV3
-and QKV4 have the number of changes there."""
+"""Follows the magic: the store's revision, the number of keys, and the number of history chunks. QKV3 and QKV4 have the
+number of changes there."""
 SECTION_LENGTH: Final = Struct(">I")
 """The length in front of a section."""
 _PAIR_LENGTHS: Final = Struct(">II")
@@ -63,7 +63,7 @@ class Footer(NamedTuple):
     deletes: list[PendingDelete]
     """The large deletes in progress."""
     history_start: tuple[int, Tombstones] | None
-    """The revision after which the history has every change, and a rough stored value of the removals up to there."""
+    """The revision after which the history has every change, and the tombstones of the removals up to there."""
     owners: list[OwnerRow]
     """Each client with limited rights that owns leases, with their ids."""
 

@@ -311,9 +311,9 @@ class EtcdKv:
         )
 
     def _revisions(self, _: etcd.RevisionsRequest) -> etcd.Result:
-        # The history keeps a rough stored value of removals, its tombstones, for longer than the changes themselves.
-        # With those, a server can tell that a watch has missed nothing. So a watch may begin after `since`, where the
-        # tombstones begin. It is refused later, and only if a change of its own keys has been dropped.
+        # The history keeps its tombstones for longer than the changes themselves. With those, a server can tell that a
+        # watch has missed nothing. So a watch may begin after `since`, where the tombstones begin. It is refused later,
+        # and only if a change of its own keys has been dropped.
         since = self.keys.history.tombstones.since
         return etcd.Revisions(self.keys.revision, max(self.keys.compacted, since + 1 if since else 0))
 

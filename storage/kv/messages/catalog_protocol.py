@@ -1,8 +1,8 @@
 """The query with which the status page and the metrics look at replicated classes.
 
 Servers know no classes, so storage/kv/tables/catalog.py works out the answer from the layout of the keys. An answer is
-one page of either rows or groups. A `Group` stands for all keys of a class, an instance or a field. A queue has a group
-for each state of its items.
+one page of either rows or groups. A `CatalogGroup` stands for all keys of a class, an instance or a field. A queue has
+a group for each state of its items.
 """
 
 from typing import Final, Literal, TypeAlias

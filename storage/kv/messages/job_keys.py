@@ -79,9 +79,9 @@ NO_NOTES: Final = KeyNotes()
 class Locator(NamedTuple):
     """The stored keys of the two jobs that one key can have; "" for a job that it lacks.
 
-    The stored value is a pair in JSON, such as `["ready/NAME", "claimed/TOKEN/NAME~notes=2,0,0,0,0"]`. The paths lack
-    their queue, so that a locator can never lead to the data of another queue or tenant. The notes are appended to the
-    second path, because clients of 0.8.0 expect a pair and use only its first path.
+    Its value is a pair in JSON, such as `["ready/NAME", "claimed/TOKEN/NAME~notes=2,0,0,0,0"]`. The paths lack their
+    queue, so that a locator can never lead to the data of another queue or tenant. The notes are appended to the second
+    path, because clients of 0.8.0 expect a pair and use only its first path.
     """
 
     waiting: str = ""

@@ -216,7 +216,7 @@ def is_key_range(key: bytes) -> bool:
 
 
 def key_ranges_of(key: str) -> str:
-    """For a counter of `Table.add`, the prefix of its blocks; "" for any other key."""
+    """For a counter of `Table.add`, the prefix of its key ranges; "" for any other key."""
     found = _COUNTER(key.encode()) if "/.keys/" in key else None
     return f"{found[1].decode()}{KEY_RANGES}{found[2].decode()}/" if found else ""
 

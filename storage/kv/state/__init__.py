@@ -1,7 +1,7 @@
 """What the store holds. Every change goes through `Keyspace`, which keeps the other parts in step.
 
 - keyspace.py, value_map.py, sorted_map.py: the keys, and the map that holds them
-- map_segment.py, pages.py: that map's blocks, and their compressed pages
+- map_segment.py, pages.py: that map's segments, and their compressed pages
 - map_snapshot.py: the bytes of such a map in a snapshot
 - stored_values.py: the binary format of a key's value, revisions and lease
 - indexes.py: builds the indexes of tables, and keeps them current

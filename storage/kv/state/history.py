@@ -20,9 +20,9 @@ when it has grown enough. These rules say what is kept:
 5. Changes are dropped in whole chunks, and only so many at a time, so that the server is not held up.
 6. The actor that ships the changes reads them every second, and sooner after many changes. Dropped chunks are held
    aside until it has read them.
-7. Only the latest chunks hold the stored values after their changes. The store compresses its own stored values, so
-   these would be a second copy of all that was written. An older chunk replaces each by the marker ELSEWHERE (`shed`),
-   and keeps None for a removal. A shed value is the one before the key's next change, or else the store's present one.
+7. Only the latest chunks hold the stored values after their changes. The store compresses its own, so these would be a
+   second copy of all that was written. An older chunk replaces each by the marker ELSEWHERE (`shed`), and keeps None
+   for a removal. A shed value is the one before the key's next change, or else the store's present one.
 8. A removal is spared for a second or two, in which it does not count towards the limits of rules 1 and 2. Otherwise
    one large delete would push out changes that no watcher had time to read.
 
@@ -78,7 +78,7 @@ RECENT_BYTES = 16 << 20
 """The stored values after changes (rule 7) may take about this many bytes, but at most a quarter of the retention's
 size."""
 LEFT_OUT: Final = b""
-"""Stands for the stored value before a change, in an answer that has no room for that stored value."""
+"""Stands for the stored value before a change, in an answer that has no room for it."""
 _CHANGES_PER_STEP: Final = 65_536
 """One call of `_drop` ends once it has dropped so many changes (rule 5)."""
 _FEW_CHANGES: Final = 128
@@ -261,8 +261,7 @@ class History:
             # A large delete is filling the history with stored values that the store had compressed. Compress them here
             # too, or the delete would take more memory than it frees.
             self._chunks[-1].pack()
-        # The size of the stored values after the changes is about that of the stored values before them, plus the
-        # store's growth.
+        # The size of the stored values after the changes is about that of those before them, plus the store's growth.
         self._recent.append((self._chunks[-1], self._bytes + self.grown - self._grown_before))
         # The oldest chunks shed those stored values until the rest fits, but the newest chunk keeps them (rule 7).
         excess = sum(size for _, size in self._recent) - self._recent_max
@@ -322,8 +321,7 @@ class History:
         return keys
 
     def within(self, span: Span, revision: int, stored_values: SortedMap | None = None) -> Iterator[KeyChange]:
-        """As `after`, for the keys of a span. If the store's `stored_values` are given, the shed stored values are
-        looked up."""
+        """As `after`, for the keys of a span. If the store's `stored_values` are given, the shed ones are looked up."""
         for chunk, first in self._since(revision):
             yield from self._changes(chunk, chunk.positions(span, first), stored_values)
 
@@ -371,7 +369,7 @@ class History:
         return sum(chunk.growth(span, first) for chunk, first in self._since(revision))
 
     def then(self, key: bytes, revision: int, now: bytes | None) -> bytes | None:
-        """A key's stored value as of a revision. now: its present stored value."""
+        """A key's stored value as of a revision. now: its present one."""
         return _stored_at(key, revision, now, self._since(revision))
 
     def created_after(self, revision: int) -> set[bytes]:
@@ -458,7 +456,7 @@ class History:
 
         A step is its last revision, and the stored values of its keys as of then; None for a key that was removed.
 
-        stored values: the store's present stored values, in which shed stored values are looked up.
+        stored_values: the store's present ones, in which shed values are looked up.
         boundary: a revision at which the shipper wants to stop, so no step joins changes up to it with later ones.
         """
         held = ((chunk, bisect_right(chunk.revisions, revision)) for chunk in self._held)
@@ -534,7 +532,7 @@ def _stored_after(
 
 
 def _stored_at(key: bytes, revision: int, now: bytes | None, later: Iterable[tuple[HistoryChunk, int]]) -> bytes | None:
-    """A key's stored value as of a revision, given its present stored value and the chunks with the changes since."""
+    """A key's stored value as of a revision, given its present one and the chunks with the changes since."""
     # A present stored value that is no newer than the revision is the answer. Otherwise the key's first later change
     # has it.
     if now is None or revision_of(now) > revision:

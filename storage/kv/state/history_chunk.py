@@ -30,11 +30,10 @@ from storage.kv.messages.keys import Span, is_one_key
 from storage.kv.state import pages
 
 ELSEWHERE: Final = b"?"
-"""What `shed` leaves in position of a stored value after a change. The history can still find that stored value,
-because it is also the stored value before the key's next change, or else the key's present stored value in the
-store."""
+"""What `shed` leaves in place of a stored value after a change. The history can still find that, because it is also the
+one before the key's next change, or else the key's present one in the store."""
 _RUN_VALUES: Final = 32
-"""How many stored values are compressed together. A read of one stored value has to unpack its whole run."""
+"""How many stored values are compressed together. A read of one has to unpack its whole run."""
 
 
 class KeyChange(Struct, array_like=True, frozen=True, gc=False):

@@ -67,8 +67,7 @@ class Entries(ValueMap):
 
 
 def stub_of(stored: bytes) -> bytes:
-    """What an index keeps of a row's stored value: an empty stored value with the row's deadline, or LASTING if it has
-    none."""
+    """What an index keeps of a row's stored value: an empty one with the row's deadline, or LASTING if it has none."""
     return with_deadline(first_head(0), deadline_of(stored)) if stored[0] == IS_TIMED else LASTING
 
 

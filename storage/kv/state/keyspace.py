@@ -66,7 +66,7 @@ from storage.kv.state.value_map import ValueMap
 LARGE_CHANGE_KEYS = 1_024
 """A change of at least so many keys updates its indexes later, and compresses what it has written later."""
 CHECKED_KEYS_MAX = 65_536
-"""The most keys that `is_untouched` reads. It segments the event loop meanwhile, so it gives up on a larger span."""
+"""The most keys that `is_untouched` reads. It blocks the event loop meanwhile, so it gives up on a larger span."""
 PLAUSIBLE_US: Final = range(1_767_225_600 * 10**6, 7_258_118_400 * 10**6)
 """The years 2026 to 2199, in microseconds since 1970. All are well below 2**53, and so exact in JavaScript."""
 LOST_REVISIONS_MAX: Final = 1 << 32
@@ -377,8 +377,8 @@ class Keyspace:
     def _expire_all(self, keys: Sequence[bytes]) -> None:
         """End these due keys at one new revision."""
         revision = self.revision + 1
-        # If this revision only removes keys, stored value their latest deadline. A read of the past whose cutoff had
-        # hidden them all can then skip the revision. That does not hold for items, which are written to their queues.
+        # If this revision only removes keys, record their latest deadline. A read of the past whose cutoff had hidden
+        # them all can then skip the revision. That does not hold for items, which are written to their queues.
         if self.overdue_ms and not any(map(is_waiting_item, keys)):
             self.cutoffs.removals[revision] = max(deadlines_in(filter(None, self.stored_values.get_all(keys))))
         for are_items, some in groupby(keys, is_waiting_item):
@@ -395,7 +395,7 @@ class Keyspace:
             make_ready(self, revision, key, stored)
 
     def _note_overdue(self) -> None:
-        """Bring `overdue_ms` up to date, and stored value from which revision on its new value holds."""
+        """Bring `overdue_ms` up to date, and record from which revision on its new value holds."""
         first = self.stored_values.timers.next_deadline()
         overdue_ms = self.wall_ms if first is not None and first <= self.wall_ms else 0
         if overdue_ms != self.overdue_ms:
@@ -544,8 +544,8 @@ class Keyspace:
         return self._as_of(revision, merge(pairs, removed, key=itemgetter(0), reverse=reverse))
 
     def _as_of(self, revision: int, pairs: Iterable[tuple[bytes, bytes | None]]) -> Iterator[tuple[bytes, bytes]]:
-        """Those of these keys that existed at a revision, with their stored values then. pairs: with the present stored
-        values."""
+        """Those of these keys that existed at a revision, with their stored values then. pairs: with the present
+        ones."""
         # `passed` counts the keys that did not exist then. `created` stays empty until there have been many.
         passed, created = 0, set[bytes]()
         for key, stored in pairs:
@@ -659,8 +659,7 @@ class Keyspace:
     def key_value(self, key: bytes, stored: bytes, *, with_value: bool = True) -> KeyValue:
         """A key as etcd shows it.
 
-        A stored value of level 1 does not name its lease. The table of leases does, but only for the key's present
-        stored value.
+        A stored value of level 1 does not name its lease. The table of leases does, but only for the key's present one.
         """
         shown = key_value(key, stored, with_value=with_value)
         if not shown.lease and key in self.leases.of_key:

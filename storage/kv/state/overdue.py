@@ -30,8 +30,7 @@ EXPIRED_KEYS_MAX = 256
 
 
 def unless_overdue(stored: bytes | None, cutoff_ms: int) -> bytes | None:
-    """The stored value, or None if it is overdue at this cutoff. A stored value without a deadline has the deadline
-    0."""
+    """The stored value, or None if it is overdue at this cutoff. One without a deadline has the deadline 0."""
     return None if 0 < deadline_of(stored) <= cutoff_ms else stored
 
 

@@ -24,7 +24,7 @@ from zstandard import ZstdCompressor, ZstdDecompressor
 from storage.kv.state.sorted_map import SortedMap
 
 RUN_BYTES = 1 << 20
-"""The size of a run. It is small because a run is sorted in one call, which segments the server's event loop."""
+"""The size of a run. It is small because a run is sorted in one call, which blocks the server's event loop."""
 
 _PAIR_BYTES: Final = 32
 """What a key counts towards RUN_BYTES beside its length."""

@@ -40,9 +40,9 @@ _IS_WIDE: Final = 0x82
 IS_TIMED: Final = 0x83
 _SHORT_MAX: Final = (1 << 32) - 1
 _HEAD_BYTES: Final = (_FIRST.size,) * _IS_SHORT + (_SHORT.size, _FULL.size, _WIDE.size, _TIMED.size)
-"""The length of a stored value's head, indexed by the stored value's first byte."""
+"""The length of a head, indexed by its first byte."""
 _READ_REVISION: Final = tuple(Struct(form).unpack_from for form in (">Q",) * _IS_SHORT + ("<xI", "<xQ", "<xQ", "<xQ"))
-"""The function that reads a stored value's revision, indexed by the stored value's first byte."""
+"""The function that reads the revision in a head, indexed by its first byte."""
 
 first_head = _FIRST.pack
 """The head of a new key without a lease, made of its revision."""
@@ -174,8 +174,7 @@ def are_whole(stored_values: Sequence[bytes]) -> bool:
     """Whether each of these has a whole head."""
     if not all(stored_values):
         return False
-    # Usually even the shortest stored value is longer than every head, and then no stored value needs a call of its
-    # own.
+    # Usually even the shortest stored value is longer than every head, and then none needs a call of its own.
     shortest, forms = min(map(len, stored_values), default=0), {stored[0] for stored in stored_values}
     return all(form <= _IS_WIDE and _HEAD_BYTES[form] <= shortest for form in forms) or all(
         map(is_whole, stored_values)
@@ -183,7 +182,7 @@ def are_whole(stored_values: Sequence[bytes]) -> bool:
 
 
 def value_of(stored: bytes) -> bytes:
-    """The value in a stored value."""
+    """The value without its head."""
     return stored[_HEAD_BYTES[stored[0]] :]
 
 
@@ -205,7 +204,7 @@ def any_revision_between(stored_values: Iterable[bytes], after: int, until: int)
 
 
 def rows_of(stored_values: Iterable[bytes | None]) -> list[tuple[bytes | None, int]]:
-    """The value and the revision of each stored value; None and 0 for no stored value."""
+    """The value and the revision of each stored value; None and 0 for None."""
     return [
         (stored[_HEAD_BYTES[stored[0]] :], _READ_REVISION[stored[0]](stored)[0]) if stored else (None, 0)
         for stored in stored_values

@@ -77,8 +77,7 @@ class ValueMap(SortedMap):
         return before
 
     def exchange(self, removed: Mapping[bytes, bytes], added: Mapping[bytes, bytes]) -> None:
-        """Remove stored values that the map certainly has, and add stored values whose keys it certainly does not
-        have."""
+        """Remove stored values that the map certainly has, and add others whose keys it certainly does not have."""
         if self.timed_count:
             for key, stored in removed.items():
                 self._change_deadline(key, deadline_of(stored), 0)

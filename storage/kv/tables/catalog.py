@@ -11,8 +11,8 @@ A table may have millions of rows. So a walk reads the first key of a field, cou
 them. An answer also ends after a bounded amount of work, and its `next` then says where to go on.
 
 `browse` answers with one page of names (classes or instances), of fields, of queues, or of rows. Each line but a row is
-a `Group`, which stands for all keys with one prefix. A *stray* key lies under the prefix, but fits no part of the
-layout. Keys to which the client has no right count as absent.
+a `CatalogGroup`, which stands for all keys with one prefix. A *stray* key lies under the prefix, but fits no part of
+the layout. Keys to which the client has no right count as absent.
 
 A blocked job is stored as a delayed item.
 """

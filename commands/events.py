@@ -252,7 +252,6 @@ def _show(replies: Iterator[dict[str, Any]], of_expected: str) -> None:
     counts = {"ack": 0, "answer": 0}
     for reply in replies:
         if reply["type"] in counts:
-            # An answer with an error is printed, but not counted.
             counts[reply["type"]] += not reply.get("error")
             say(_reply_line(reply))
     if of_expected:

@@ -69,7 +69,6 @@ def _start_guardian(
 
 
 async def _end(process: subprocess.Popen[bytes]) -> None:
-    """Have the guardian end the command, and wait for that."""
     process.terminate()
     # Ctrl-Z may have stopped the guardian, which then handles SIGTERM only once it continues.
     process.send_signal(signal.SIGCONT)

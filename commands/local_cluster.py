@@ -289,7 +289,6 @@ class LocalCluster:
 
     @contextmanager
     def _folder_errors(self) -> Iterator[None]:
-        """Turn an OSError into a LocalClusterError."""
         try:
             yield
         except OSError as error:

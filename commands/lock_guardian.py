@@ -86,7 +86,6 @@ class Guardian:
         # If `lock` has died before the line above, no signal will report that.
         if os.getppid() != self._lock:
             return 1
-        # Run the command, and wait until it ends or a signal other than SIGCHLD arrives.
         self._command = os.fork()
         if self._command == 0:
             signal.signal(signal.SIGTERM, inherited_sigterm)

@@ -557,7 +557,6 @@ class SessionMachine(StateMachine):
         return name
 
     def _count(self, name: bytes, kept: _Session | bytes) -> None:
-        """Add a new session to the totals, and to its owner's share."""
         session = _unpacked(kept)
         self._size += session.size
         self._saved_bytes += _bytes_saved(session, kept)

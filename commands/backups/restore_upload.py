@@ -231,7 +231,7 @@ class ClusterConnection:
         began, patience_s = time.monotonic(), self.server.timeout_s
         while True:
             try:
-                answer = self.ask(lambda client: client.call("backup.ship"), 0)
+                answer = self.ask(lambda client: client.call("backup.ship"), patience_s=0)
             # This key file may not ask for that. The restore itself will be refused too, with a better message.
             except Refused:
                 return None

@@ -127,7 +127,6 @@ class CheckedFile:
                 start = key_path.table
             else:
                 yield key_path
-                # Go on after this table.
                 start = key_path.table[:-1] + "0"
 
     def has_repeats(self, texts: Iterator[str]) -> bool:

@@ -285,7 +285,6 @@ class _Table:
         self._ambiguous = sorted(column for column, rest in absent if not rest and NoneType in self._types[column])
         if self._ambiguous:
             self.note({"_absent": ""})
-        # Our own columns come first, in a fixed order.
         self._types = {own: self._types[own] for own in _OWN_COLUMNS if own in self._types} | self._types
         columns = []
         for column, types in self._types.items():

@@ -143,7 +143,6 @@ class _LastDeletions:
     def apply(self, change_set: ChangeSet, repeated: list[Span]) -> None:
         """Apply one change set. repeated: the ranges of keys whose deletions an earlier change set may already have
         reported."""
-        # A deleted key has no stored value.
         for key, stored in change_set.changes.items():
             text = key_text(key)
             is_wanted = text.startswith(self._prefixes)

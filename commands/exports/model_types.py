@@ -97,7 +97,6 @@ def _check_email(full_check: Callable[[Any], None], reserved: tuple[str, ...], t
 
 
 def _check(adapters: list[Any], tree: Any) -> None:
-    """Raise ValueError unless one of the adapters takes the value."""
     errors: list[Any] = []
     for adapter in adapters:
         try:

@@ -181,7 +181,6 @@ class FieldCheck:
 
     @cached_property
     def _without_pydantic(self) -> FieldCheck:
-        """This check without the notes that let it ask Pydantic."""
         # Release 0.7.0 knew none of these notes: those about the keys of dicts, the digests, and the engine.
         proofs = {
             note for note in self._coercions if note[1].endswith(KEYS) or note[2].startswith((SCHEMA, RUST_ENGINE))

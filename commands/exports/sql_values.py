@@ -231,7 +231,6 @@ class Converter:
         return holder.kind != "dict"
 
     def _fits(self, holder: Type, parts: dict[str, Raw]) -> bool:
-        """Whether a value can be of this member of a union."""
         if holder.kind != "record":
             return True
         record = self._shape.records[holder.name]

@@ -153,7 +153,6 @@ def _access(
     except OSError as error:
         files = ", ".join(str(file) for file in (cacert, cert, key) if file)
         raise click.UsageError(f"cannot use the PEM files of the {side} ({files}): {error.strerror}") from None
-    # etcdctl's NAME:PASSWORD works too.
     name, _, password = (user or "").partition(":")
     variable = environment(f"{side}-password")
     password = password or os.environ.get(variable, "")

@@ -35,6 +35,7 @@ PAGE_BYTES: Final = 4 << 20
 PAGE_KEYS_MAX: Final = 16_384
 NO_SUCH_METHOD: Final = 12
 """gRPC's code for an unimplemented method. It also stands for any answer that is not in etcd's format."""
+_PERMISSION_DENIED: Final = 7
 _UNAUTHENTICATED: Final = 16
 _TRANSIENT: Final = {1, 2, 4, 13, 14}
 """gRPC's codes for cancelled, unknown, too late, internal and unavailable."""
@@ -55,8 +56,7 @@ class EtcdRefusedError(QuorateError):
     """A server has refused a request.  why: gRPC's code and etcd's text."""
 
     def __init__(self, side: str, code: int, message: str) -> None:
-        # 7 is gRPC's code for a denied permission.
-        needs_user = code in (7, _UNAUTHENTICATED) or ETCD_ABOUT_USER in message
+        needs_user = code in (_PERMISSION_DENIED, _UNAUTHENTICATED) or ETCD_ABOUT_USER in message
         super().__init__(f"the {side} refuses: {message}" + (f"; check --{side}-user" if needs_user else ""))
         self.code, self.why = code, (code, message)
 

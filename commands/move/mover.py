@@ -184,7 +184,6 @@ class Mover:
             await self._round()
 
     async def _round(self) -> None:
-        """Bring the target to the source's state as far as it is known."""
         source, target = self._source, self._target
         leases = await source.endpoints.leases()
         changes, revision = source.take_changes(), source.revision

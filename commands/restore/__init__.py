@@ -7,6 +7,6 @@
 
 These files share some terms. A backup's `head` has its revision, its time and its cluster's id. Its `app` names a
 program's state machine, and is empty for a backup of keys. A `ClusterConnection` (commands/backups/restore_upload.py)
-puts a question to one server after another, and `ask(..., 0)` tries each only once. An `ExportRow` is a key with its
-value and its deadline, in milliseconds since 1970, or 0 for none.
+puts a question to one server after another, and with `patience_s=0` tries each only once. An `ExportRow` is a key with
+its value and its deadline, in milliseconds since 1970, or 0 for none.
 """

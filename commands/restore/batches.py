@@ -179,7 +179,6 @@ async def _unique_indexes_paused(client: Client, file: BinaryIO) -> AsyncIterato
 
 
 def _instances_in(file: BinaryIO) -> list[str]:
-    """The prefixes of the instances of which a backup has rows."""
     instances: list[str] = []
     for pairs in _reader(file).pairs():
         for key, _ in pairs:

@@ -110,9 +110,7 @@ def restore(
         raise click.UsageError("--instance needs --replace, because it also deletes the instance's later rows")
     if accept and not instance:
         raise click.UsageError("--accept needs --instance")
-    # `saved` is the cluster's answer, which says whether its latest writes have reached the target.
     saved = _ship_to(location, remote) if force or replace else None
-    # `file` is the backup's name, and `wanted` is its content.
     with backup_at(location, at, backup_key, saved, takes_plain=restore_plain) as (file, wanted):
         # Without --force, --replace refuses another cluster's backup. But a cluster that has taken over a lost one's
         # target may go back to its predecessor's backups, so `check_cluster` also accepts the target's owner. We allow
@@ -172,19 +170,18 @@ def _ship_to(location: str | Bucket, remote: Remote) -> ShipAnswer | None:
     if lease is None:
         return None
     with closing(ClusterConnection(remote)) as cluster:
-        # With a patience of 0, `ask` tries each server only once.
-        if cluster.ask(lambda client: client.call("status"), 0)["cluster_id"] != lease.cluster_id:
+        if cluster.ask(lambda client: client.call("status"), patience_s=0)["cluster_id"] != lease.cluster_id:
             return None
         cluster.find_others()
         # This raises if there is no leader. Without it, `ship` would report that as a failure of the target.
-        cluster.ask(current_status, 0)
+        cluster.ask(current_status, patience_s=0)
         return cluster.ship()
 
 
 def _is_own(head: Head, remote: Remote) -> bool:
     """Whether a backup is of this cluster, which still knows the keys that `Table.add` has given out since."""
     with closing(ClusterConnection(remote)) as cluster:
-        return bool(cluster.ask(lambda client: client.call("status"), 0)["cluster_id"] == head.cluster_id)
+        return bool(cluster.ask(lambda client: client.call("status"), patience_s=0)["cluster_id"] == head.cluster_id)
 
 
 def _owner_of(location: str | Bucket) -> str:
@@ -218,7 +215,7 @@ def restore_state(
     """
     head = checked.head
     with closing(ClusterConnection(remote)) as cluster:
-        status = cluster.ask(lambda client: client.call("status"), 0)
+        status = cluster.ask(lambda client: client.call("status"), patience_s=0)
         if "app" in status and status["app"] != head.app:
             raise BackupError(
                 f"the backup is from the app {shortened(head.app)}, but the cluster runs {status['app']}. Check "

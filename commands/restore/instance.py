@@ -83,7 +83,7 @@ def restore_instance(
     prefix = backup.prefix
     with closing(ClusterConnection(remote)) as cluster, scratch_file() as scratch:
         # With a patience of 0, `ask` tries each server only once, so a wrong address fails here at once.
-        cluster.ask(lambda client: client.call("status"), 0)
+        cluster.ask(lambda client: client.call("status"), patience_s=0)
         cluster.find_others()
         status = cluster.ask(current_status)
         check_server(status)
@@ -185,7 +185,6 @@ def _tables_in(versions: list[SchemaVersion]) -> set[str]:
 
 
 def _registry_in(prefix: str, shapes: dict[str, bytes]) -> Registry:
-    """Decode the values of the shape keys into one registry."""
     # `shape_keys` has the preferred key first, but a registry takes its last entries for the latest. So we reverse it.
     try:
         return Registry.decode(*map(shapes.get, reversed(shape_keys(prefix))))
@@ -214,7 +213,6 @@ def _present_shapes(cluster: ClusterConnection, backup: InstanceBackup) -> dict[
 
 
 def _stored(cluster: ClusterConnection, prefix: str) -> dict[str, bytes]:
-    """Read all keys with a prefix from the cluster."""
     found, start = dict[str, bytes](), ""
     while True:
         page = result_of(_read(cluster, list_keys(prefix, start=start)), Page)
@@ -254,7 +252,7 @@ class _InstanceUpload:
             before, had_data, held_at = self._hold_and_catch_up()
         except BaseException as error:
             with suppress(ClientError):
-                self._cluster.ask(lambda client: client.propose(self._command("abort")), 0)
+                self._cluster.ask(lambda client: client.propose(self._command("abort")), patience_s=0)
             if isinstance(error, StoreFull):
                 raise StoreFull(
                     f"the store has no room for a second copy of {shown_name(self._prefix)}, which has "
@@ -278,7 +276,6 @@ class _InstanceUpload:
                 "the cluster did not confirm the restore, so the instance is either unchanged or will be restored "
                 "completely. Run the command again"
             ) from error
-        # Finally, have the restored state shipped too, or warn that it has not reached the target.
         if before is not None:
             self._cluster.wait_until_saved(self._cluster.ship_again(before))
 

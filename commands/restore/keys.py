@@ -64,13 +64,12 @@ def restore_keys(
       refused, unless `force` is given too.
     """
     with closing(ClusterConnection(remote)) as cluster:
-        # With a patience of 0, `ask` tries each server only once.
-        status = cluster.ask(lambda client: client.call("status"), 0)
+        status = cluster.ask(lambda client: client.call("status"), patience_s=0)
         if status.get("app") != STORE:  # The cluster runs a program's own class, such as a subclass of the store.
             return None
         cluster.find_others()
         # We ask again, of a server that has caught up, because we rely on its level and its number of keys.
-        status = cluster.ask(current_status, 0)
+        status = cluster.ask(current_status, patience_s=0)
         try:
             # This lists the leases that exist now, and tells the store's revision.
             alive = etcd_result(cluster.ask(lambda client: client.read(encode(LeaseLeasesRequest()))))

@@ -312,7 +312,6 @@ class DuplicateCheck:
             for table, indexes in release.indexes.items():
                 for parts in (index.parts for index in indexes if index.unique):
                     unique.setdefault((table, parts), IndexDefinition([IndexPart(*part) for part in parts]))
-        # An index that was already unique in the backup needs no check.
         known = {(index.table, index.definition.digest) for index in then if index.is_unique}
         self._seen: defaultdict[str, dict[IndexDefinition, set[bytes]]] = defaultdict(dict)
         """By table and index, the digests of the values so far. An index is removed at its first duplicate."""

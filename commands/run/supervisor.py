@@ -694,7 +694,6 @@ def _log(settings: SupervisorSettings, level: str, message: str) -> None:
 
 
 def _line(settings: SupervisorSettings, level: str, message: str) -> str:
-    """A line like those of the server's log."""
     if settings.log_format == "json":
         seconds, milliseconds = divmod(time.time_ns() // 1_000_000, 1000)
         at = f"{time.strftime('%Y-%m-%dT%H:%M:%S', time.gmtime(seconds))}.{milliseconds:03}+00:00"

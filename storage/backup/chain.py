@@ -123,7 +123,6 @@ class Walk:
         self.broken_at = self.other_base = None
 
     def _note_gap(self, change_set: ChangeSet, *, is_own: bool) -> None:
-        """Note a change set that does not lead on from here."""
         if is_own and change_set.kind == "break":
             self._is_after_break = True
         if self.broken_at is None:

@@ -264,7 +264,6 @@ def _size_of(pairs: list[Pair]) -> int:
 
 
 def _why_not_a_backup(begin: bytes) -> str:
-    """Explain why a file with these first bytes is not a backup."""
     if not begin:
         return "it is empty"
     if begin.startswith(b"\x1f\x8b"):
@@ -381,7 +380,6 @@ class BackupReader:
             raise self._damaged(f"a block does not decode: {error}") from None
 
     def _take(self, length: int) -> bytes:
-        """Read exactly so many bytes."""
         taken = self._file.read(length)
         while len(taken) < length:
             # A read from a pipe may return fewer bytes although more will come.

@@ -139,7 +139,6 @@ def anchored(text: str) -> str:
 
 
 def _parse_bucket(text: str) -> Bucket:
-    """Parse what follows s3:// or gs://."""
     path, _, query = text.partition("?")
     name, _, prefix = path.partition("/")
     pairs = parse_qsl(query, keep_blank_values=True)

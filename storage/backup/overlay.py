@@ -105,7 +105,7 @@ class ChangeOverlay:
         for key, stored, ttl_ms in heapq.merge(*latest_first, key=_KEY):
             if key != last:
                 last = key
-                # A deadline from LOG_TIME_BASE on is that of a claim, a consumer's hold on an item of a queue.
+                # A deadline from LOG_TIME_BASE on is that of a claim.
                 if stored and stored[0] == IS_TIMED and deadline_of(stored) >= LOG_TIME_BASE:
                     yield key, self._with_time_left(stored), ttl_ms
                 else:
@@ -183,7 +183,6 @@ class Overlaid:
                 self._keep(base, pairs[start:], heads[start:])
                 yield from self._flush()
             self.bytes += base.bytes
-        # The remaining changes come after the base's last key.
         for later in chain([change], changes):
             if self._put(*later):
                 yield from self._flush()
@@ -203,7 +202,6 @@ class Overlaid:
         return [with_deadline(new, base.deadlines.get(text, 0)) for text, _ in pairs]
 
     def _keep(self, base: BackupReader, pairs: list[Pair], heads: list[bytes]) -> None:
-        """Add unchanged pairs of the base to the section."""
         self._pairs += pairs
         self.heads += heads
         if base.ttls_ms or base.deadlines:

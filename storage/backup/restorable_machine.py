@@ -187,7 +187,6 @@ class RestorableMachine(StagingMachine):
                 if self._timed is not None:
                     self._timed.time_ms = self.time_ms
             return loaded
-        # The loaded instance becomes `inner`, and is told the cluster's level and clocks.
         self._use(loaded)
         self.at_cluster_level(self._level)
         # The backup's deadlines are in the log's time of its own cluster, whereas a new cluster's time has only just

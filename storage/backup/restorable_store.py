@@ -90,7 +90,6 @@ class RestorableStore(StagingMachine):
             outcome = staging.end(frozen_texts.RESTORE_BUG)
         else:
             outcome = staging.apply(step, self.time_ms, self._install)
-        # If the step belongs to an upload that goes on, let the draft do its share of the work.
         if upload and staging.upload is upload and step.upload == upload.begin.upload:
             outcome = self._build() if isinstance(step, BuildUpload) else self._take_parts(upload, self._level)
             # An empty part comes after the backup's last key, so it can search a piece of the store for counters.

@@ -152,7 +152,7 @@ def prune(
     backups: Sequence[Backup], log: Log, cluster_id: str, policy: RetentionPolicy, clocks: RetentionClocks
 ) -> PruningPlan:
     """The files that no retained moment needs. The latest --backup-keep bases always stay, whatever their age."""
-    # Only the servers' own backups have numbers. One is good if it was read with a quorum, from a copy not in doubt.
+    # Only the servers' own backups have numbers.
     good = [backup for backup in backups if backup.number and backup.is_good]
     anchor = _anchor(good, policy, clocks)
     retained = good[anchor or 0 :]  # These are the bases from the anchor on, or all if there is no anchor yet.

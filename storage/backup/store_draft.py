@@ -253,7 +253,6 @@ class StoreDraft:
         store, leases = self._store, sorted(lease for lease, keys in self._attached.items() if keys)
         if why := self._refusal(leases):
             return why
-        # The deleted keys are those that are in the store or in the backup, but not in the result.
         deleted = len(store.stored_values) + len(self._backup) - self._shared - len(self._stored_values)
         # The shipper uploads changes from the history to the backup target. It has to learn that no history will
         # describe the coming change.
@@ -288,7 +287,6 @@ class StoreDraft:
         store, plan = self._store, self._plan
         if plan.mode == "add" and self._overwritten:
             return frozen_texts.RESTORED_KEY_EXISTS
-        # `sweeps` are the large deletes in progress, and `replacing` the single instances that are being replaced.
         if store.sweeps or restores_of(store).replacing:
             return frozen_texts.DELETE_IN_PROGRESS
         if 0 < plan.quota < self.size:

@@ -120,7 +120,6 @@ class Timeline:
         self._walk.extend(self._until)
 
     async def _follow(self) -> None:
-        """Take change sets as far as the log leads."""
         self._damage, self._takeover = "", None
         try:
             async with aclosing(self._segments()) as segments:
@@ -129,9 +128,8 @@ class Timeline:
                         break
         except LogError as error:
             self._damage = str(error)
-        if (
-            not self._walk.cluster_id
-        ):  # The walk began without a base, and no change set has led on from the empty store.
+        # The walk began without a base, and no change set has led on from the empty store.
+        if not self._walk.cluster_id:
             raise self._too_early()
 
     async def _segments(self) -> AsyncGenerator[Segment]:
@@ -214,7 +212,6 @@ class Timeline:
         return True
 
     def _is_ahead(self, base: Backup, head: Head) -> bool:
-        """Whether a base has a later state than the walk."""
         walk = self._walk
         is_own = head.cluster_id == walk.cluster_id
         if is_own and head.revision > walk.revision:

@@ -252,7 +252,6 @@ class RaftDb:
         self._snapshots.hold(indexes)
 
     def _check_log(self, entries: list[Entry]) -> None:
-        """Check that the log fits the hard state and the snapshot."""
         state, snapshot = self._state, self._snapshots.present.in_force
         if state.last_term > state.term:
             raise CorruptFile(self._path, f"the log has an entry of term {state.last_term} in term {state.term}")

@@ -131,7 +131,6 @@ class SnapshotStore:
         replaced = before.in_force
         if replaced is not None and replaced is not snapshots.in_force and replaced.index in self._to_hold:
             self._held[replaced.index] = replaced
-        # If a series was needed before and is not needed now, its chunks have become garbage.
         self.has_garbage |= not before.series <= snapshots.series
 
     def _put_in_force(self, save: SnapshotSave, staging: StagedChunks) -> SnapshotSet:

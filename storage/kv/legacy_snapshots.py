@@ -227,7 +227,6 @@ def _read_past_stored(stream: ChunkStream, stored_length: int) -> bytes | None:
 def _write_qkv5_to_qkv7(keys: Keyspace, *, with_history: bool) -> Iterator[bytes]:
     stored_values = keys.stored_values.freeze()
     history = FrozenHistory(keys.history if with_history else History(), keys.size, names_removals=keys.saves_pages)
-    # `ready` has the entries of the finished indexes, and `building` says how far each of the others has come.
     ready, building = keys.indexes.frozen()
     cutoffs = keys.cutoffs.after(history.floor) if with_history else []
 

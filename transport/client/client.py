@@ -131,7 +131,6 @@ class Client:
         self._reset()
 
     def _reset(self) -> None:
-        """Forget all servers and the session."""
         self._calls = PendingCalls(self._limits, self._send, _pause_s)
         self._use_key(self._held_key.key)
         self._quorum_reads = QuorumReads(self._calls)
@@ -600,7 +599,6 @@ class Client:
         self._local.choose(link)
 
     async def _discover(self) -> None:
-        """Keep the member list and the leader up to date."""
         while True:
             if successor := await self._servers.update(self._successor):
                 self._move_to(successor)

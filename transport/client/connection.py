@@ -204,7 +204,6 @@ class ClientLink:
             self._loop.call_soon(self._read)
 
     def _read(self) -> None:
-        """Read a batch of answers."""
         self._due = False
         if not self._closed and self._read_answers():
             self._read_soon()
@@ -286,7 +285,6 @@ class ClientLink:
         self.last_error = f"cannot reach {self.address}: {text}"
 
     def _set_up(self, *, is_up: bool) -> None:
-        """Set `is_up`, and tell the client if it has changed."""
         if self.is_up != is_up:
             self.is_up = is_up
             self.other_cluster = ""

@@ -266,7 +266,6 @@ class RestingLoop(EnteredLoop):
             self.stop()
 
     def _resume(self) -> None:
-        """Start a thread for the loop, unless it has one."""
         if self._thread_end is None and not self.is_closed():
             self._thread_end = original("_thread", "allocate_lock")()
             self._thread_end.acquire()

@@ -233,7 +233,6 @@ class OneServerClient:
         raise Unreachable(f"cannot reach {self._address}: {found.why}" + (f"; {self.advice}" if self.advice else ""))
 
     def _next_event(self, deadline: float) -> int | None:
-        """The next event of the monitor, or None at the deadline."""
         while True:
             remaining_ms = max(0, round((deadline - time.monotonic()) * 1000))
             if not self._monitor.poll(remaining_ms):

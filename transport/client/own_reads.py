@@ -74,8 +74,7 @@ class OwnReads:
 
     def _send(self, payload: bytes, asked: _SentRead, timeout_s: float) -> bool:
         calls, traces = self._calls, asked.call.traces if asked.call else ()
-        # The last two arguments are `user` and `for_store`.
-        request = Request(calls.next_id(), "read", payload, max(1, round(timeout_s * 1000)), traces, "", True)
+        request = Request(calls.next_id(), "read", payload, max(1, round(timeout_s * 1000)), traces, for_store=True)
         if not calls.send(self.address, encode_request(request, calls.origin, calls.grant)):
             return False
         self.asked[request.id] = asked

@@ -311,7 +311,6 @@ def _can_follow(before: Call, call: Call) -> bool:
 
 
 def _encode_calls(calls: Sequence[Call]) -> tuple[str, bytes]:
-    """The operation and the payload of one request."""
     first = calls[0]
     if first.op == ATTESTED:
         return _READ, encode_payload([first.body, ATTESTED])

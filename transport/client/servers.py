@@ -368,7 +368,6 @@ class KnownServers:
         return rows
 
     async def _ask_server(self, address: str, op: str, *, of_any_cluster: bool = False) -> Any:
-        """Ask one server, and return the answer."""
         _, answer = self._send_question(address, op, of_any_cluster=of_any_cluster)
         return await answer
 

@@ -309,7 +309,6 @@ class PeerLink:
             self._acknowledged(header.sequence)
 
     def _acknowledged(self, sequence: int) -> None:
-        """Take the frames up to this sequence number out of the window."""
         arrived = max(0, len(self._under_way) - (self._sequence - sequence))
         self._under_way_bytes -= sum(self._under_way[:arrived])
         del self._under_way[:arrived]

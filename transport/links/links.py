@@ -61,7 +61,6 @@ class Links:
             on_broken=on_broken,
             clock=clock,
         )
-        # The dialer's methods send to a server, keep idle links open, and try another IP address of a host name.
         self.send = self._dialer.send
         self.keep = self._dialer.keep
         self.look_elsewhere = self._dialer.look_elsewhere

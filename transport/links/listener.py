@@ -504,7 +504,6 @@ class Listener:
         self._requests.note_too_large(connection)
 
     def _on_arrival(self, routing_id: bytes, connection: Connection, frame: bytes, user: str | None) -> None:
-        """Check one frame, and add it to `_arrived` if it is let in."""
         try:
             header, body = unpack(frame)
         except OtherVersionError as error:

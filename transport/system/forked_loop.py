@@ -61,6 +61,5 @@ def drop_tasks(loop: Any) -> None:
     keep_for_ever(others)  # a task that is freed would run its `finally` blocks
     for task in others:
         asyncio._unregister_task(task)
-    # Cancel the parent's pending callbacks and timers too.
     for handle in (*getattr(loop, "_ready", ()), *getattr(loop, "_scheduled", ())):
         handle.cancel()

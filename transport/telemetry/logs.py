@@ -277,6 +277,5 @@ def _earlier(error: BaseException) -> BaseException | None:
 
 
 def _where_raised(error: BaseException) -> str:
-    """Where the exception was raised, if it has a traceback."""
     frames = extract_tb(error.__traceback__)
     return f" ({Path(frames[-1].filename).name}, line {frames[-1].lineno})" if frames else ""

@@ -174,7 +174,6 @@ def apply_claims(keys: Keyspace, claims: Sequence[Claim], may_take: MayTake, rev
         if is_free and claim.tokens and keys.reserved_ms:
             release_held_back(keys, keys.revision + 1, claim.queue)  # Some of them may belong at the head.
         room = _take(keys, claim, items, room, is_free=is_free)
-    # A queue is drained if it has no ready item left.
     drained = [queue for queue in dict.fromkeys(claim.queue for claim in claims) if not _first(keys, queue)]
     return Claimed(keys.revision if revision is None else revision, items, lost, drained)
 

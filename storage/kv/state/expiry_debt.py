@@ -57,7 +57,6 @@ def _is_far_behind(keys: Keyspace) -> bool:
 
 
 def _move_jobs(keys: Keyspace, owed: int) -> None:
-    """Move up to `owed` overdue items to their queues."""
     while owed > 0 and (due := keys.stored_values.timers.due_item_count(keys.wall_ms)):
         owed -= keys.expire_due(min(owed, due))  # This takes due items before any row, and returns their number.
 

@@ -155,7 +155,6 @@ class JobsOfKey:
         return bool(item and self._keys.stored_values.get(key_bytes(item)))
 
     def _save(self, revision: int, waiting: str, claimed: str) -> None:
-        """Write the locator, or remove it if the key has no job left."""
         notes = self._notes if self._keys.level >= JOB_NOTES_LEVEL else NO_NOTES
         if value := Locator(waiting, claimed, notes).encode(self._queue):
             self._keys.put(revision, self._key, value)

@@ -375,7 +375,6 @@ class Keyspace:
             self._note_overdue()
 
     def _expire_all(self, keys: Sequence[bytes]) -> None:
-        """End these due keys at one new revision."""
         revision = self.revision + 1
         # If this revision only removes keys, record their latest deadline. A read of the past whose cutoff had hidden
         # them all can then skip the revision. That does not hold for items, which are written to their queues.

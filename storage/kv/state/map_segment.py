@@ -220,7 +220,6 @@ class MapSegment(Struct, eq=False, gc=False):
         return range(self._number_of(start), bisect_left(self.pages, end, 1, key=_FIRST))
 
     def _current(self, page: CompressedPage) -> dict[bytes, bytes]:
-        """The pairs of a page that are not stale."""
         pairs = page.unpack()
         for key in self.stale.keys() & pairs.keys():
             del pairs[key]

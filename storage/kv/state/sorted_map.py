@@ -567,7 +567,6 @@ class SortedMap:
             self._join(max(number - 1, 0))
 
     def _join(self, number: int) -> None:
-        """Join a segment with the next one."""
         self._release(number)
         self._release(number + 1)
         self._segments[number : number + 2] = [self._segments[number].joined(self._segments[number + 1])]

@@ -120,7 +120,6 @@ class ValueMap(SortedMap):
         """The segments of a range that have a key which is not overdue at this time."""
         for number in range(len(self._segments))[self._numbers_of(start, end)][::step]:
             segment, deadlines = self._segments[number], self._deadlines[number]
-            # Either some key has no deadline, or the latest deadline is still ahead.
             if len(deadlines) < segment.count or (deadlines and deadlines[-1] > cutoff_ms):
                 yield segment
 

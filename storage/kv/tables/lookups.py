@@ -229,7 +229,7 @@ def touched(keys: Keyspace, writes: Mapping[str, Write]) -> list[str]:
             continue
         stored = keys.stored_values.get(key)
         old_value = stored and value_of(stored)
-        # A tree is a row's decoded JSON. A write that is not bytes is a delete, or an addition to a counter.
+        # A write that is not bytes is a delete, or an addition to a counter.
         trees = [tree_of(value) for value in (old_value, write) if isinstance(value, bytes)]
         for index in indexes:
             for tree in trees:

@@ -222,7 +222,6 @@ class SpanReservations:
         return lost + own.ranges
 
     def _claim(self, own: Any, ranges: list[Range]) -> None:
-        """Make the ticket's reservation cover these ranges."""
         own.start = min((start for start, _ in ranges), default="")
         own.end = max((end for _, end in ranges), default="")
 

@@ -99,7 +99,6 @@ def _is_paused(keys: Keyspace, key: bytes) -> bool:
 
 
 def _row_has_entry(keys: Keyspace, index: TableIndex, entry: str, key: bytes) -> bool:
-    """Whether the row with this key has the entry already."""
     keys.indexes.get(index.key)  # This makes the index catch up with a large change, if it has to.
     return index.entries.get(entry.encode() + key[len(index.table) :]) is not None
 

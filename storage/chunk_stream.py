@@ -1,7 +1,7 @@
 """Writes and reads a stream of bytes that is stored in the chunks of a snapshot.
 
-The writers and readers of a snapshot think in *pieces* of any length instead of chunks, such as a header or a key, and
-a piece may go on in the next chunk. `chunks_of` packs pieces into chunks, and adds a CRC-32 of all their bytes.
+The writers and readers of a snapshot do not think in chunks, but in *pieces* of any length, such as a header or a key.
+A piece may go on in the next chunk. `chunks_of` packs pieces into chunks, and adds a CRC-32 of all their bytes.
 `ChunkStream` reads them back. The stream does not record where a piece ends, so the reader has to know each length.
 
 Several streams may follow each other in one snapshot, and each begins with a new chunk.

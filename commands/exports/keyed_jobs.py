@@ -1,6 +1,7 @@
 """Exports and imports jobs that have a key, so that each key still has at most one waiting job.
 
-For the queue `outbox`, the keys of such jobs and of their locator are (storage/kv/messages/job_keys.py):
+A job with a job key and its locator are stored as storage/kv/messages/job_keys.py says. For the queue `outbox`, the
+keys are:
 
     …/outbox/PLACE.key=DIGEST                          a job that waits, and is ready
     …/~queue/outbox/delayed/TOKEN/PLACE.key=DIGEST     a job that waits for its time

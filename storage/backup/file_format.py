@@ -226,8 +226,7 @@ class BackupWriter:
         heads: list[bytes] | None = None,
         deadlines: dict[str, int] | None = None,
     ) -> None:
-        """Write some keys, in order. `heads` are their heads, and `deadlines` is for a caller without
-        those."""
+        """Write some keys, in order. `deadlines` is for a caller that has no `heads`."""
         self.keys += len(pairs)
         self.bytes += _size_of(pairs)
         if deadlines or deadlines_in(heads or ()):

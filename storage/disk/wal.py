@@ -14,7 +14,8 @@ This allows three checks:
 
 - A database belongs to a log if it has the log's generation or the previous generation.
 - After the first transaction of a log, its generation is written straight into a spare field of the database's header,
-  by `mark`. A database whose mark is ahead of its generation has lost its log, as a copy of the file alone has.
+  which is called its mark. A database whose mark is ahead of its generation has lost its log, as a copy of the file
+  alone has.
 - The latest generation is also written to a note, the small file `raft.db-generation`, which stays until the files are
   closed properly. If the database and its log do not reach the note's generation, an older database was put back.
 

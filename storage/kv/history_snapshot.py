@@ -1,7 +1,7 @@
 """Writes and reads the history in a snapshot, from level 3 on (snapshot.py).
 
-"Chunk" means a history chunk in this file, except in the names from storage/chunk_stream.py. In a snapshot, each has
-the length of its head, the head in MessagePack, and then the stored value that each of its changes has replaced.
+In a snapshot, each history chunk has the length of its head, the head in MessagePack, and then the stored value that
+each of its changes has replaced.
 
 The stored value after a change is not written, because it is either the one before that key's next change, or the key's
 present one. For example, if a key had the values 1, 2 and 3, the history holds 1 and 2, and the store holds 3. So each

@@ -7,9 +7,9 @@ after some failed handshakes, and does not say so. So a link that stays down dia
 The socket itself tells whether there is a connection: with IMMEDIATE it can be written exactly while there is one,
 and the window keeps it below ZeroMQ's high-water mark. That saves a monitor, which is two more sockets a link.
 
-The receiver acknowledges sequence numbers now and then (listener.py). Until then, frames count as under way. While the
-window is full, `send` refuses further frames. A new connection is a new session, and what was under way on the old one
-may be lost.
+The receiver acknowledges sequence numbers now and then (listener.py). A frame is under way until it is acknowledged.
+While the window is full, `send` refuses further frames. A new connection is a new session, and what was under way on
+the old one may be lost.
 
 The first frame of a session says who this server is. So does the first one after it has found a cluster, and the next
 one when the receiver asks: ZeroMQ may have reconnected unnoticed, or the receiver may have forgotten. All other

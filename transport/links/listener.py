@@ -9,7 +9,7 @@ Which address a listener accepts on, and whether it is the only one, is decided 
 
 `_drain` reads the frames. `refusal` decides which of them are let in, and those go to `on_frames` in batches. A
 server's frames are acknowledged, because the sender limits what is unacknowledged (link.py). A client's frames carry a
-routing id, by which `reply` finds it again.
+routing id, by which `reply` finds the client again.
 
 A frame's `user` is what the ZAP handler of sockets.py has said about its connection: whether it has the key of a
 server, a client or a limited client. If a server without keys admits only its own Unix user, the user is a number

@@ -1,7 +1,7 @@
 """Follows the connections of a listener (listener.py), and counts those that ZeroMQ itself turns away.
 
-ZeroMQ reports accepted and ended connections on the listener's monitor. Its thread stops while the queue of that socket
-is full, so the events have to be read before a bind and before the monitor is closed.
+ZeroMQ reports accepted and ended connections on the listener's monitor. ZeroMQ's thread stops while the queue of that
+socket is full, so the events have to be read before a bind and before the monitor is closed.
 """
 
 import asyncio

@@ -1,6 +1,6 @@
 """The leases of the key-value store: which there are, when they end, and which keys are attached to them.
 
-Leases end by the log's time. So a lease ends at the same entry on every server, and outlasts an outage.
+A lease ends by the log's time, so it ends at the same entry on every server, and outlasts an outage.
 
 A lease ends in two stages. Once its `ends_ms` has come, clients no longer see it. It stays in the table until
 `take_keys` has taken its last key, which for a large lease needs several entries of the log.

@@ -6,7 +6,7 @@ first page's range also has all lower keys, and the last page's all higher ones.
 A write changes no page. It marks the key as stale there, and puts the pair into the dict. So each key counts in one
 place only, and a page is compressed anew once for all the writes that it has had when its segment is packed.
 
-So a key's value is in `hot` if the key is there, and otherwise in its page unless the key is in `stale`. A deleted cold
+A key's value is in `hot` if the key is there, and otherwise in its page unless the key is in `stale`. A deleted cold
 key is stale without being hot. A *run* is a page's current pairs merged with the hot keys in its range, which lie
 beside it.
 

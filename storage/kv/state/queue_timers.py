@@ -1,9 +1,9 @@
 """The timers of waiting items by their queue, so that the backlog of one queue does not delay the others.
 
-This covers delayed items, and below level 5 also claimed ones. At its deadline such an item moves to its queue, but one
-step of the store moves only a few hundred. Suppose that 10,000 items of one queue fall due, and a moment later one item
-of another queue. In the order of the deadlines, that one item would wait for many steps. `round_robin` instead takes
-one item of each queue at a time.
+These timers are those of delayed items, and below level 5 also of claimed ones. At its deadline such an item moves to
+its queue, but one step of the store moves only a few hundred. Suppose that 10,000 items of one queue fall due, and a
+moment later one item of another queue. In the order of the deadlines, that one item would wait for many steps.
+`round_robin` instead takes one item of each queue at a time.
 
 These maps follow from the timers (timers.py). They are rebuilt on load, and are in neither snapshots nor digests.
 

@@ -1,7 +1,7 @@
 """The binary format of a key's value, revisions, lease and deadline.
 
-The store keeps one bytes object for each key, because the garbage collector never looks at bytes. Its head has one of
-five forms, which are told apart by its first byte:
+The store keeps one bytes object for each key, because the garbage collector never looks at bytes. The head of such a
+stored value has one of five forms, which are told apart by its first byte:
 
     first    8 bytes   revision: the key has version 1, so it was created at this revision
     short   13 bytes   0x80, revision, create_revision, version: without a lease, and while each fits into 32 bits

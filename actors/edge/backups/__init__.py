@@ -4,12 +4,11 @@ The target holds bases, a log of the changes in between (storage/backup/), and t
 `mark` looks after. A program's own state machine has bases, but no log.
 
 A *survivor* is a server that has data but has lost its quorum. A *newcomer* has a log, but no majority is known to have
-added it to the cluster. A server's copy of the store is *in doubt* if it may be wrong, for example because it differs
-from other copies. An ownership lease is called stale once it has expired.
+added it to the cluster. An ownership lease is called stale once it has expired.
 
 Many functions return a reason (`why`, `why_not`), which is a line for people, or "" if nothing stands in the way. In
-Raft's status, `established` means that this server leads and has committed an entry of its term. `restoring` means that
-the founders have yet to finish their restore, and `serves` that this server has applied the end of that restore.
+Raft's status, `restoring` means that the founders have yet to finish their restore, and `serves` that this server has
+applied the end of that restore.
 
 - actor.py, schedule.py: the actor that makes whole backups on the leader, and when a backup is due
 - shipping.py, shipper.py: the rules for uploading changes to the target's log, and their actor

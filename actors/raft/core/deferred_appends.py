@@ -1,7 +1,7 @@
 """Delays a lone entry for the peers that its commit does not need.
 
 An append costs a follower half a millisecond of a processor, whether it has one entry or ten, and nobody waits for an
-answer that comes after a majority's. So a *lone* entry, which is the only uncommitted one, goes at once only to a *bare
+answer that comes after a majority's. So a *lone entry*, which is the only uncommitted one, goes at once only to a *bare
 majority*, which is just enough voters to commit with the leader.
 
 Suppose that A leads B and C, and that a client writes one key after another. B has helped to commit the last entry, so

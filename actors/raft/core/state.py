@@ -168,10 +168,10 @@ PROMISES_MAX = 10_000
 class DurableOutbox:
     """Outgoing messages, each held until the state that it depends on is durable.
 
-    Votes, vote requests, acknowledgements and the reports of installed snapshots are *promises*. Each leaves only after
-    the write that makes it true. Other messages, such as entries and heartbeats, leave at once, provided that their
-    term is on disk. Otherwise a leader could forget its term in a crash, and lead that term again with other entries.
-    Promises keep their order, and so do the other messages.
+    Votes, vote requests, acknowledgements and the reports of installed snapshots promise something. So each leaves only
+    after the write that makes it true. Other messages, such as entries and heartbeats, leave at once, provided that
+    their term is on disk. Otherwise a leader could forget its term in a crash, and lead that term again with other
+    entries. Promises keep their order, and so do the other messages.
     """
 
     def __init__(self, journal: Journal) -> None:

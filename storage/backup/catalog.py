@@ -3,10 +3,10 @@
     quorate-NUMBER-TIME-CLUSTER-DIGEST[-final][-doubt].backup    the series that servers write
     quorate-TIME-CLUSTER[-stale][-doubt].backup                  what the command `backup` writes elsewhere
 
-A writer takes a number above all that were given out, and only then reads the store. So a higher number has a later
-state, whatever the clocks say, and also from one cluster to its successor. The digest is a hash of the content without
-the keys of locks, and tells any server whether the store has changed since that backup. Files with other names are
-never touched.
+A server that writes a backup takes a number above all that were given out, and only then reads the store. So a higher
+number has a later state, whatever the clocks say, and also from one cluster to its successor. The digest is a hash of
+the content without the keys of locks, and tells any server whether the store has changed since that backup. Files with
+other names are never touched.
 
     final   the last backup of a sealed cluster, so it has every acknowledged write
     stale   it was read from one server's own copy without a quorum, so it may lack recent writes

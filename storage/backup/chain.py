@@ -11,7 +11,7 @@ The caller shows a `Walk` every change set from the base's first segment on, and
 stop once `next_at` is set, because the walk has then met a change set that is too late. This is a walk up to 10:30,
 from a base of cluster A at revision 20:
 
-    time    cluster   change set                          the walk
+    time    cluster   change set                     the walk
     09:59   A         changes 15 to 20               skips it, because the base has these changes
     10:01   A         changes 20 to 26               takes it
     10:02   A         break 26 to 30                 stays at 26, and sets `broken_at`

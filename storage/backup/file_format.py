@@ -3,10 +3,11 @@
 `BackupWriter` and `BackupReader` handle the file as a stream. `BackupPage` and `StatePage` are not part of it: they are
 the answers in which a server hands out the content for one section.
 
-    QUORATE BACKUP 1\n names the format sections, each: length, CRC-32, payload both numbers are
-    big-endian, 4 bytes; the payload is MessagePack ["head", revision, cluster id, time made (seconds since the epoch),
-    release, ...] once (`Head`) ["pairs", [[key, value], ...], {key: ttl in ms}, [head, ...]] any number of
-    them, the keys in order ["end", keys, bytes of keys and values]
+    QUORATE BACKUP 1\n                        names the format
+    sections, each: length, CRC-32, payload   both numbers are big-endian, 4 bytes; the payload is MessagePack
+        ["head", revision, cluster id, time made (seconds since the epoch), release, ...]    once (`Head`)
+        ["pairs", [[key, value], ...], {key: ttl in ms}, [value's head, ...]]    any number of them, the keys in order
+        ["end", keys, bytes of keys and values]
 
 The CRC of a section goes on from that of the section before it, so a section cannot be missing, repeated or moved
 unnoticed. A file without its end, or with anything after it, is refused.

@@ -7,7 +7,7 @@ About once a second, the leader uploads a segment. Small segments are later merg
 
 Both have the same content:
 
-    QUORATE LOG 1\n                         the format and its version
+    QUORATE LOG 1\n                           the format and its version
     sections, each: length, CRC-32, payload   both numbers are big-endian, 4 bytes; the payload is one `Segment`
 
 Numbers begin at 1. Each segment contains its own number, so a reader notices if one is missing, repeated or moved.

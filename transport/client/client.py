@@ -8,8 +8,8 @@ To follow a call, start at `_ask`, which makes a `Call` and a future for its ans
 can take a shortcut such as a read from a server on this host. `_pump` sends the queue to the best server, with several
 calls in one request. `_on_answer` resolves the futures, and `_tick` enforces the deadlines.
 
-The queue is `_calls`, and `_servers` has the links. A call is *lone* if calls come one at a time, so that it has no
-other to share a request with.
+The queue is `_calls`, and `_servers` has the links. If calls come one at a time, each is sent alone and at once,
+because it has no other to share a request with.
 
 Each shortcut has an object of its own:
 - `_own_reads` sends calls of the kind OWN to the own server's port. Their result is None if that server fails.

@@ -13,7 +13,7 @@ from transport.telemetry.logs import Rate, logger
 
 @frozen
 class LinkConfig:
-    """Where a server listens, and with which keys.
+    """A server's addresses and keys.
 
     bind: where it listens.
     advertise: where others reach it; port 0 stands for the port that `bind` got.

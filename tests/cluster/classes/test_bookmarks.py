@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from quorate import Bookmark, OutcomeUnknown, Refused, SyncClient, run_query
-from quorate.bookmarks import BLOCK, UNSCOPED_WRITES, BookmarkedCall, parse
+from quorate.bookmarks import BOOKMARK_SCOPE, UNSCOPED_WRITES, BookmarkedCall, parse
 from quorate.internals import has_local_server, has_local_socket
 from quorate.replicated.calls import read_cache
 from quorate.replicated.calls.call import Invocation
@@ -182,7 +182,7 @@ def test_a_visitor_sees_what_the_view_has_written_through_a_thread_pool(cost, cl
         with ThreadPoolExecutor(1) as pool:
             written.append(pool.submit(Context().run, write).result())
         if then_reads:
-            assert BookmarkedCall(BLOCK.get(), cluster, may_lag=True).at_least == written[0]
+            assert BookmarkedCall(BOOKMARK_SCOPE.get(), cluster, may_lag=True).at_least == written[0]
         start_response("200 OK", [])
         return []
 

@@ -1,15 +1,15 @@
-"""`Cleanup`, which gives back what a client's callers have held: locks, places in their queues, leases and claims.
+"""`Cleanup`, which gives back what a client's callers have held: locks, positions in their queues, leases and claims.
 
 A cancelled task cannot reliably do that itself. Under anyio, each of its later awaits is cancelled too, and the client
-never sends a call that is cancelled while it waits to be sent. So each *release* runs in a task of its own, which the
+never sends a call that is cancelled while it waits to be sent. So each release runs in a task of its own, which the
 caller only waits for.
 
 Before a client closes, `Cleanup.finish` waits a moment for three things:
 
 - the releases under way, which `start` has begun;
-- the *holders* that were cancelled and are about to release. A task becomes a holder by calling `hold`;
-- the *waiters*, which are the tasks inside a `waiting` block, such as those in the queue of a lock. `finish` cancels
-  that block, so that they leave the queue while the client still works.
+- the tasks that have called `hold`, were cancelled, and are about to release;
+- the tasks inside `waiting`, such as those in the queue of a lock. `finish` cancels their wait, so that they leave the
+  queue while the client still works.
 """
 
 import asyncio
@@ -24,9 +24,9 @@ class _Waiter(NamedTuple):
     """A task inside `Cleanup.waiting`, such as one in the queue of a lock."""
 
     scope: asyncio.Timeout
-    """A timeout without a deadline. `finish` makes it expire, which cancels the block but not the whole task."""
+    """A timeout without a deadline. `finish` makes it expire, which cancels the wait but not the whole task."""
     has_left: asyncio.Future[None]
-    """It is done when the task has left the block, and so has begun its releases."""
+    """It is done when the task has left `waiting`, and so has begun its releases."""
     is_closed: asyncio.Event
     """`finish` sets it at its end, and only then does the task go on."""
 
@@ -62,7 +62,7 @@ class Cleanup:
 
     @asynccontextmanager
     async def waiting(self) -> AsyncIterator[None]:
-        """Mark a block as a wait that closing the client ends. In that case, the block raises Unreachable."""
+        """Mark a `with` block as a wait that closing the client ends. In that case, it raises Unreachable."""
         waiter = _Waiter(asyncio.timeout(None), asyncio.get_running_loop().create_future(), asyncio.Event())
         self._waiters.add(waiter)
         try:
@@ -71,11 +71,11 @@ class Cleanup:
             return
         except TimeoutError:
             if not waiter.scope.expired():
-                raise  # This timeout is the block's own, and does not come from `finish`.
+                raise  # This timeout is the body's own, and does not come from `finish`.
         finally:
             self._waiters.discard(waiter)
             waiter.has_left.set_result(None)
-        # `finish` has cancelled the block. We raise only when it is done, because a caller that still found its client
+        # `finish` has cancelled the wait. We raise only when it is done, because a caller that still found its client
         # open would queue again.
         await waiter.is_closed.wait()
         raise Unreachable("the client was closed")

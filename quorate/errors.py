@@ -89,6 +89,6 @@ class LeaseLost(ClientError):  # noqa: N818 - as above
     """A lease was lost while you were using it, because it was not renewed in time or somebody revoked it.
 
     You also get this error when a lock, a singleton or a consumer's claim on an item is lost. A call that raises it has
-    written nothing. If the end of a `with` block raises it, `certainly_not_applied` is false, because the block's
-    earlier writes remain.
+    written nothing. If the end of a `with` block raises it, `certainly_not_applied` is false, because its earlier
+    writes remain.
     """

@@ -1,12 +1,12 @@
 """Makes a write of `client.kv` depend on the locks, the singleton or the job's claim that its caller is inside.
 
-A program may be paused while it holds a lock, lose the lock, and then write as if it still had it. To *fence* that
-write, we send it as a transaction: "if the lock's key still has my revision, then put". The answer is turned back into
-that of the original command. So the servers need to know nothing of fences.
+A program may be paused while it holds a lock, lose the lock, and then write as if it still had it. To fence that write,
+we send it as a transaction: "if the lock's key still has my revision, then put". The answer is turned back into that of
+the original command. So the servers need to know nothing of fences.
 
-That comparison is the fence's *guard*. The caller's fences are in two context variables (held_locks.py): HOLDS has its
+That comparison is the fence's guard. The caller's fences are in two context variables (held_locks.py): HOLDS has its
 locks, and WORK its singleton or job. A fence `applies` until its lock is released in the ordinary way, because a task
-that outlives the lock's block may then write freely. The fence of a lost lock applies for ever.
+that outlives the lock's `with` block may then write freely. The fence of a lost lock applies for ever.
 
 A transaction runs `then` if all comparisons in `when` hold, and `otherwise` if not. Some transactions cannot carry the
 guards, because they would become too large, or because a failed guard would run a write in `otherwise`. For those we
@@ -66,7 +66,7 @@ async def propose_fenced(machine: Machine, holder: object, command: bytes, timeo
                 return kv.encode(_answer_to(write, answer))
         if all(fence.applies() for fence in fences):
             raise LeaseLost(_LOST)
-        # A lock has been released in the meantime, and so no longer fences the tasks that its block has started.
+        # A lock has been released in the meantime, and so no longer fences the tasks that its `with` block has started.
     return await machine.propose(ForStore(command), timeout_s=timeout_s)
 
 
@@ -105,7 +105,6 @@ def _with_guards(write: kv.Txn, fences: list[WriteFence]) -> bytes | None:
 
 
 async def _are_held(machine: Machine, fences: list[WriteFence], timeout_s: float | None) -> bool:
-    """Read the guards' keys, and return whether all guards hold."""
     for fence in fences:
         guard = fence.comparison
         try:

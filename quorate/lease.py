@@ -1,13 +1,13 @@
 """`Lease`, which is renewed for as long as its `async with` lasts.
 
-The servers end a lease by the *log's time*, which stands still while the cluster cannot commit. The client goes by its
+The servers end a lease by the log's time, which stands still while the cluster cannot commit. The client goes by its
 own clock instead, which runs on even while the machine sleeps, and counts from before it sent the renewal. So the
-client gives a lease up before the servers do. Between those two moments the lease is *overdue*: `is_held` is false, but
-a renewal may still succeed.
+client gives a lease up before the servers do. Between those two moments the lease is overdue: `is_held` is false, but a
+renewal may still succeed.
 
-A task renews the lease. If the lease is lost, that task cancels the *body*, which is the task inside the `async with`,
-and `_end` turns the cancellation into LeaseLost. A cancelled body may be unable to send anything, so the lease is
-revoked by a task of the client's `Cleanup`, and `outcome` waits for that task without cancelling it.
+A task renews the lease. If the lease is lost, that task cancels the task inside the `async with`, and `_end` turns the
+cancellation into LeaseLost. A cancelled body may be unable to send anything, so the lease is revoked by a task of the
+client's `Cleanup`, and `outcome` waits for that task without cancelling it.
 
 `Lock` is built on a lease, and also uses its `_lose`, `_lost` and `_release`. `note_start` turns off the warning about
 a lease that was never entered.
@@ -51,7 +51,7 @@ class Lease(NeedsStart):
     same time, a lease is not enough, and you also need the `token` of a `Lock`.
 
     Only one task at a time can use a `Lease` object. Entering it while it is in use raises RuntimeError, but you can
-    enter it again after the block has exited.
+    enter it again after the `with` block has exited.
     """
 
     def __init__(self, kv: KeyValue, ttl_s: float, *, clock: Callable[[], float] = boot_time) -> None:
@@ -70,7 +70,7 @@ class Lease(NeedsStart):
         """How often the task had been cancelled before it entered. It may be cleaning up after those."""
         self._renewer: asyncio.Task[None] | None = None
         self._has_left: asyncio.Future[None]
-        """Done once the block is left. A closing client waits for this if the body was cancelled."""
+        """Done once the `with` block is left. A closing client waits for this if the body was cancelled."""
 
     @property
     def is_held(self) -> bool:

@@ -1,6 +1,6 @@
 """`check_state_machine`: finds mistakes in a program's state machine that would make servers differ.
 
-It applies the same commands in several *runs*, each on a new state machine. Each run changes one thing that may differ
+It applies the same commands in several runs, each on a new state machine. Each run changes one thing that may differ
 between servers, such as the queries that were asked or a restore from a snapshot, and must see what the first run saw.
 
 The hash seed and the clocks belong to a process, so the runs that change those are in child processes. They are

@@ -70,7 +70,7 @@ class MemoryClient(SyncClient):
         Rows expire, and delayed items, retries and schedules become due. Running consumers keep their claims, and
         singletons keep their locks. `time.time()` is not affected.
         """
-        # Entering the block moves the clock, and does all that has become due.
+        # `access` moves the clock, and does all that has become due.
         with self._memory.access(_checked_ms(seconds)):
             pass
 

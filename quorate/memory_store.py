@@ -1,7 +1,7 @@
 """`MemoryStore`: the servers' own store in this process, with a clock that a test moves.
 
-On a server, the entries of the log tell the store two times: the *wall* time, by which rows expire and jobs become due,
-and the *log* time, by which leases end and old revisions are dropped. Here there is no log and no timer, so `access`
+On a server, the entries of the log tell the store two times: the wall time, by which rows expire and jobs become due,
+and the log time, by which leases end and old revisions are dropped. Here there is no log and no timer, so `access`
 brings both times up to date before each use of the store.
 
 When a test calls `advance(3600)`, the wall time jumps, and rows, delays and leases end. But that is no pause of the
@@ -9,11 +9,11 @@ program, so the leases and claims that the program still holds do not age. The l
 the store would then drop the history that watches need. It follows the real time, and we age the leases separately.
 
 This file also has what a test does to the store as a whole: `drain` waits for the consumers, and `clear`, `save` and
-`roll_back` give each test fresh data. A *record* is a key's value together with its revision, lease and deadline.
+`roll_back` give each test fresh data.
 
-Several methods read the keys of a queue. A *claim* is a consumer's hold on an item, which moves to a key of its own:
+Several methods read the keys of a queue. A claimed item moves to a key of its own:
 
-    replicated/CLASS/INSTANCE/FIELD/NAME                        a ready item; its *queue* is the prefix before NAME
+    replicated/CLASS/INSTANCE/FIELD/NAME                        a ready item
     replicated/CLASS/INSTANCE/~queue/FIELD/claimed/TOKEN/NAME   a claimed item, which becomes ready at its deadline
 """
 
@@ -86,7 +86,7 @@ class MemoryStore:
         """In a child: the data is a copy, and the threads and clients are the parent's."""
         self._lock = original("_thread", "RLock")()
         self._depth = 0
-        """How many `access` blocks the thread that has the lock is inside."""
+        """How often the thread that has the lock has entered `access`."""
         self.listeners: set[Callable[[], object]] = set()
         """They are called after each change, in its thread, and must not wait."""
         self.held_leases: set[int] = set()
@@ -102,7 +102,7 @@ class MemoryStore:
             revision = self.store.revision
             try:
                 self._depth += 1
-                # An inner block leaves the clock alone, so that nothing expires in the midst of a replicated method.
+                # A nested `access` leaves the clock alone, so that nothing expires in the midst of a replicated method.
                 if self._depth == 1 or ahead_ms:
                     self._catch_up(ahead_ms)
                 yield self.store
@@ -164,7 +164,6 @@ class MemoryStore:
             keys.put(keys.revision + 1, key, value_of(stored), deadline=deadline_of(stored) + by_ms)
 
     def _held_claims(self) -> list[tuple[bytes, bytes]]:
-        """The keys and records of the claims of running consumers."""
         held = []
         for consumer, queue in self._consumed_queues():
             prefix = key_bytes(state_prefix(queue, "claimed"))
@@ -260,20 +259,19 @@ class MemoryStore:
                     keys.put(keys.revision + 1, key, *_content(stored))
 
     def _data(self) -> dict[bytes, bytes]:
-        """The records of all keys, except those of the locks and leases that the program holds."""
+        """The stored values of all keys, except those of the locks and leases that the program holds."""
         pairs = self.store.keyspace.pairs(ALL_KEYS)
         return {key: stored for key, stored in pairs if lease_of(stored) not in self.held_leases}
 
 
 def _save_as_ready(stored_values: dict[bytes, bytes], claimed: bytes, stored: bytes) -> None:
-    """Put a claimed job back into its queue, among saved records. The caller has removed the claim from them.
+    """Put a claimed job back into its queue, among saved values. The caller has removed the claim from them.
 
-    A job may have a *job key*, which allows only one waiting and one claimed job. A *locator* is the record that says
-    where those two are. For such a job there are three special cases:
+    For a job with a key, there are three special cases:
 
     - The job was cancelled, and no other one waits. It is dropped with its locator.
     - A newer job waits, and replaces the claimed one, which is dropped.
-    - The newer job is *blocked*, which means that it waits for this claim to end. It becomes ready instead.
+    - The newer job waits for this claim to end. It becomes ready instead.
     """
     item, queue = claimed, queue_of(key_text(claimed))
     locator = key_bytes(locator_key_of(key_text(claimed)))
@@ -292,7 +290,7 @@ def _save_as_ready(stored_values: dict[bytes, bytes], claimed: bytes, stored: by
     ready = WAITING_KEY.sub(rb"\1\2", item, count=1)
     stored_values[ready] = with_deadline(stored, 0)
     if locator in stored_values:
-        # The locator now names only the ready job. A record is a head with the revision, followed by the value.
+        # The locator now names only the ready job.
         stored_values[locator] = first_head(revision_of(stored)) + (Locator(key_text(ready)).encode(queue) or b"")
 
 

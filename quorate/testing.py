@@ -64,8 +64,8 @@ class _RealTimeLoop(asyncio.SelectorEventLoop):
 class Servers:
     """A cluster of `count` real servers for tests, which run on a background thread.
 
-    Use it as `with Servers(3) as servers`. Entering the block waits until every server is a voter and all features are
-    available. The servers keep their data in a temporary directory.
+    Use it as `with Servers(3) as servers`. Entering the `with` block waits until every server is a voter and all
+    features are available. The servers keep their data in a temporary directory.
 
     machine: The class of your own state machine, which the servers then run instead of the key-value store.
 

@@ -61,7 +61,6 @@ class Watch:
         self._client = client
         self._key = key
         self._is_prefix = is_prefix
-        # This is `result_of`, which decodes an answer or raises the store's error.
         self._decode = result
         self.revision = after
 

@@ -1,8 +1,7 @@
 """Middleware for WSGI and ASGI that keeps each visitor's `Bookmark` in cookies.
 
 A bookmark's TEXT is a cluster's id and a revision, and lets a query read from the local server if that has reached the
-revision. Within a request, the bookmark is a *position*, which each call moves forward. A position is *in doubt* if the
-visitor may know of a later state than it names, as after a call that raised. Its next query is then linearizable.
+revision. Within a request, the bookmark is a `RequestPosition` (bookmarks.py), which each call moves forward.
 
 A browser keeps the cookie of the response that arrives last. With a single cookie, a slow response would therefore
 replace the bookmark of a later write. So there are three kinds of cookie:
@@ -19,8 +18,8 @@ Several clusters may share a domain, and so its cookies. A cluster therefore lea
 writes alone, unless it sets a new token, which makes the next query of every cluster linearizable. It sets a token as
 soon as there are more than two such cookies, because a cluster that has been replaced never deletes its own.
 
-`_Visit` reads and writes the cookies. The two middlewares run the application inside a *block* (`BookmarkScope`), in
-which its calls find the position. Once `block.is_open` is false, queries ignore the bookmark, and are linearizable.
+`_Visit` reads and writes the cookies. The two middlewares run the application inside a `BookmarkScope`, in which its
+calls find the position. Once its `is_open` is false, queries ignore the bookmark, and are linearizable.
 
 The application never sees these cookies, because caches such as Django's use the Cookie header as a key.
 """
@@ -76,8 +75,7 @@ class _Visit:
         for written_to, written_at in self._writes.values():
             if written_to == cluster and written_at > revision:
                 revision = written_at
-        # An *unscoped* write is one that this process makes outside any block. It may be this request's own, because a
-        # thread pool does not pass the block on. So a request that may write treats all such writes as its own.
+        # A thread pool does not pass the scope on, so a request that may write treats all unscoped writes as its own.
         self.position = RequestPosition(cluster, revision, covers_unscoped=method not in ("GET", "HEAD"))
 
     def cookies(self, headers: Iterable[tuple[str, str]]) -> list[str]:
@@ -178,7 +176,7 @@ class WSGIBookmarks:
         try:
             body = self._app(environ, response.start)
             if not response.has_started:
-                # The application is a generator. We run it up to its first chunk now, while the block is open.
+                # The application is a generator. We run it up to its first chunk now, while the scope is open.
                 body = _BegunBody(body)
         finally:
             bookmark_scope.end()
@@ -211,7 +209,7 @@ class _Response:
 
     def send_headers(self) -> None:
         if self.has_started and not self._is_sent:
-            # The cookies cannot record any later call, so the block's further queries are ordinary ones.
+            # The cookies cannot record any later call, so the scope's further queries are ordinary ones.
             self._bookmark_scope.is_open = False
             cookies = [("Set-Cookie", cookie) for cookie in self._visit.cookies(self._headers)]
             self._write = self._start_response(self._status, [*self._headers, *cookies])

@@ -1,11 +1,9 @@
 """The two forms of the Django app, of which a project lists one in INSTALLED_APPS.
 
-Both install the *outbox*, which is the SQL table that holds a task until its transaction has committed. With
-"quorate.django", Django picks `Workers`, because that is the `default`, and each web process then also runs tasks. A
-*worker* is a consumer of one queue of tasks.
-
-The workers start at the first request. Any earlier moment would also start them in management commands, in tests, and
-in a parent process that only forks the web server's processes.
+Both install the outbox. With "quorate.django", Django picks `Workers`, because that is the `default`, and each web
+process then also runs tasks. The workers, one for each queue of tasks, start at the first request. Any earlier moment
+would also start them in management commands, in tests, and in a parent process that only forks the web server's
+processes.
 """
 
 import asyncio

@@ -1,7 +1,7 @@
 """The channels of one process's consumers, and the groups that they are in.
 
-The layer (layer.py) turns each of its calls into a `LayerOperation`, and publishes that to one topic. A *position* is
-the id that the topic has given an operation. A *mailbox* holds the messages of one channel until its consumer takes
+The layer (layer.py) turns each of its calls into a `LayerOperation`, and publishes that to one topic. An operation's
+`position` is the id that the topic has given it. A *mailbox* holds the messages of one channel until its consumer takes
 them.
 
 Every process reads every operation from the topic, and applies those that concern its own channels. So all processes
@@ -10,9 +10,9 @@ agree whether a channel joined a group before or after a message, and a killed p
 A channel never skips a message, and a slow consumer delays no other channel. So a mailbox has these states:
 
 1. Normally, the thread `Mailboxes` adds each message as it reads it from the topic.
-2. When a message finds the mailbox full, the mailbox gets a *backlog*. From then on its new messages stay in the topic,
-   and the backlog only notes where they begin and end.
-3. Whenever the consumer has emptied such a mailbox, a second thread *refills* it, by reading that part of the topic
+2. When a message finds the mailbox full, the mailbox gets a `_Backlog`. From then on its new messages stay in the
+   topic, and the backlog only notes where they begin and end.
+3. Whenever the consumer has emptied such a mailbox, a second thread refills it, by reading that part of the topic
    again. Once a refill reaches the backlog's end, the mailbox is back in state 1.
 4. If the next message has left the topic by then, the channel fails.
 
@@ -43,7 +43,7 @@ Two elections in a row take up to 10 s in the profile `wan`."""
 _MAILBOX_BYTES: Final = 8 << 20
 """A mailbox with so many bytes is full, whatever its capacity is."""
 _REFILL_OPERATIONS: Final = 256
-"""A refill reads at most so many operations, so that the channels take turns."""
+"""A refill reads at most so many operations, so that the channels are served in turn."""
 _DECODED_BYTES: Final = 16 << 20
 """How much memory `_History` may use for the operations that it keeps."""
 _OPERATION_BYTES: Final = 600
@@ -194,7 +194,6 @@ class Mailboxes(Thread):
         self._lock = RLock()  # The garbage collector may end an abandoned `take` on a thread that has the lock.
         self._boxes: dict[str, _Mailbox] = {}
         self._groups: dict[str, set[str]] = {}
-        """The channels of this process that are in each group."""
         self._expected: WeakValueDictionary[str, Future[None]] = WeakValueDictionary()
         """The futures of `expect`, by `LayerOperation.id`. One that nobody waits for any more drops out."""
         self._swept_at = monotonic()

@@ -1,16 +1,14 @@
 """The outbox makes a task part of an SQL transaction.
 
-The outbox is an SQL table, into which `put` inserts the task. After the commit, the same process reads the row back,
-*hands it over* to Quorate's store, and deletes it. We read it back because only the table tells whether the task has
-committed: Django calls `on_commit`'s functions even after `savepoint_rollback`.
+`put` inserts the task into the outbox's table. After the commit, the same process reads the row back, hands it over to
+Quorate's store, and deletes it. We read it back because only the table tells whether the task has committed: Django
+calls `on_commit`'s functions even after `savepoint_rollback`.
 
-That process may die first, so workers also *sweep* the table, and hand over every row that they find, however new. So a
-task may be handed over twice. The store therefore keeps a *receipt* for each task, which makes its method `receive`
-ignore a second handover (task_store.py). Once a sweep has seen that the task's SQL row is gone, it *settles* the
-receipt, which lets it expire.
+That process may die first, so workers also sweep the table, and hand over every row that they find, however new. So a
+task may be handed over twice. The store therefore keeps a receipt for each task (task_store.py). Once a sweep has seen
+that the task's SQL row is gone, it settles the receipt, which lets it expire.
 
-A task's id is a random *token* and the name of its queue. In this file, a `task` is a row of the SQL table, and a `row`
-is a `TaskRow`, which is the form for the store.
+In this file, a `task` is a row of the SQL table, and a `row` is a `TaskRow`, which is the form for the store.
 """
 
 import re

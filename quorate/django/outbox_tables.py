@@ -1,4 +1,4 @@
-"""Finds the databases that have the *outbox*, the SQL table that holds a task until its transaction has committed.
+"""Finds the databases that have the outbox's table.
 
 A `database` here is an alias in Django's DATABASES. Once we have found the table in one, we remember that, so that
 enqueueing a task costs no further query.

@@ -1,11 +1,10 @@
 """Sweeps up the tasks that are left in the outbox of each database (outbox.py).
 
-The outbox is an SQL table, from which a process normally moves its tasks to the store right after their commit. A
-*sweep* moves those that are left in one database, as after a crash. The thread `Sweeper` has all databases swept every
-few seconds.
+A process normally moves its tasks to the store right after their commit. A sweep moves those that are left in one
+database, as after a crash. The thread `Sweeper` has all databases swept every few seconds.
 
 A database may not answer for hours, and Django sets no timeout. So a helper thread does the sweeps. If one sweep takes
-long, that helper is *left behind* to finish it, and a new helper goes on with the other databases.
+long, that helper is left behind to finish it, and a new helper goes on with the other databases.
 
 In a project's tests, nothing is left to timing: `start` waits for the first round, no helper is left behind, and `stop`
 waits for the threads.
@@ -40,7 +39,7 @@ class Sweeper(Thread):
         super().__init__(name="quorate-outbox", daemon=True)
         self._new_helper = partial(_Helper, outbox, queue_name)
         self._has_swept, self._is_stopping = Event(), Event()
-        """`_has_swept` is set once all databases have had their turn, or the thread has ended."""
+        """`_has_swept` is set once all databases have been tried, or the thread has ended."""
         self._left_behind: dict[str, tuple[_Helper, float]] = {}
         """By database, the helper that is still sweeping it, and when to warn of that."""
 

@@ -7,8 +7,8 @@ task goes to the outbox first, so that it runs only if the transaction commits (
 RUNNING, calls the function, and saves the row as SUCCESSFUL or FAILED. An exception of the function is the task's
 result. If `_run` itself raises, as in an outage, the id stays in the queue and the task runs again.
 
-The id in the queue is the task's *item*. A worker holds a claim on it during `_run`, and once that claim is lost, the
-worker's writes raise LeaseLost. So only the item's holder can save an outcome.
+A worker holds a claim on the queue's item during `_run`, and once that claim is lost, the worker's writes raise
+LeaseLost. So only the item's holder can save an outcome.
 
 With `time_limit_s`, two limits apply. At the task's own limit, a timer of `_call` saves the task as FAILED. The
 consumer's limit is _RECORD_S later, and takes the item away.
@@ -125,7 +125,6 @@ class TaskBackend(BaseTaskBackend):
 
     def __init__(self, alias: str, params: dict[str, Any]) -> None:
         super().__init__(alias, params)
-        # This is `django.tasks` or `django_tasks`, whichever is making this backend.
         self._library = calling_library()
         if self.task_class is BaseTaskBackend.task_class:  # A subclass may have its own.
             self.task_class: type[Any] = self._library.base.Task

@@ -1,7 +1,10 @@
 """`hosted`: one server for all workers of a host, in a process of its own.
 
-No process supervises the others.  Any worker starts the server when it is missing, and the server stops itself when the
-workers have gone.  Both learn this from file locks, which the kernel frees however a process ends.
+A *worker* is a process of the application that has entered `hosted()`. Its *manager* is a parent process that replaces
+it, such as gunicorn's master or a reloader.
+
+No process supervises the others. Any worker starts the server when it is missing, and the server stops itself when the
+workers have gone. Both learn this from file locks, which the kernel frees however a process ends.
 
 - api.py: `hosted`, and the client that it gives
 - worker.py: a worker starts the server, restarts it, and waits for its end

@@ -1,11 +1,11 @@
-"""`hosted` under `quorate run`: a *guest* uses the server that `run` keeps, and never starts or stops one.
+"""`hosted` under `quorate run`: a `Guest` uses the server that `run` keeps, and never starts or stops one.
 
 `run` calls `announce`, which describes its server as JSON. The application that `run` starts gets that text in the
-variable QUORATE_RUN. A process *beside* `run`, such as one of `docker exec`, lacks the variable, and finds the same
-text in a *note*, which is a small file in the data directory. `hosted` calls `find_run`, which looks for either.
+variable QUORATE_RUN. A process beside `run`, such as one of `docker exec`, lacks the variable, and finds the same text
+in a note (folder.py). `hosted` calls `find_run`, which looks for either.
 
 A guest's own settings have no effect on the server. So the guest is refused if it was given a setting that `run` lacks,
-or if it asks for a *protection* that the server does not have, such as a key, TLS or backups.
+or if it asks for a protection that the server does not have (protections.py).
 
 A guest learns the server's state by testing three file locks: `run` holds RUN for as long as it lives, and its server
 holds SERVING once it answers, and READY while it is healthy. A guest keeps no thread and no open file, so a fork
@@ -66,7 +66,6 @@ def announce(config: NodeConfig, given: list[str]) -> tuple[int, dict[str, str]]
     address = environment("--address")
     variables = {VARIABLE: note, address: os.environ.get(address) or local_address(config)}
     if key_file and (name := variable_of(key_file)):
-        # The key is in a variable, and not in a file.
         variables[environment("--key")] = f"env:{name}"
     elif key_file and os.path.isfile(key_file):  # A pipe cannot be read twice.
         variables[environment("--key")] = key_file

@@ -39,7 +39,6 @@ class HostKey(RotatingKey):
 
     def is_refused(self) -> bool:
         """Whether the server accepts neither this key nor its successor.  It needs no connection."""
-        # The server keeps the fingerprints of the keys that it accepts in this note.
         accepted = Folder(self._data_dir).read(ACCEPTED).split()
         if self.key is None or not accepted or self.key.fingerprint in accepted:
             return False

@@ -156,8 +156,6 @@ class _TestStore(MemoryStore):
 
 
 class _PytestStore(_TestStore):
-    """The store under pytest, whose hooks call `begin_test`."""
-
     def _catch_up(self, ahead_ms: int) -> None:
         """`MemoryStore` calls this before each use of the store."""
         from quorate.hosting.pytest_hooks import HOOKS

@@ -1,9 +1,9 @@
-"""A worker's manager: the parent process that replaces it, such as gunicorn's master or a reloader.
+"""Finds a worker's manager, and tells whether that is stopping.
 
-A *worker* is a process that uses `hosted()`, and the last worker has to know why it ends. If it is being replaced, the
-server must stay. If the program ends, the worker must wait for the server to stop, since the end of a container's main
-process kills all others. Neither WSGI nor ASGI gives the reason, so `ProcessManager.is_stopping` infers it from what
-gunicorn and uvicorn do. Under any other manager, the server stops when the manager has ended.
+The last worker has to know why it ends. If it is being replaced, the server must stay. If the program ends, the worker
+must wait for the server to stop, since the end of a container's main process kills all others. Neither WSGI nor ASGI
+gives the reason, so `ProcessManager.is_stopping` infers it from what gunicorn and uvicorn do. Under any other manager,
+the server stops when the manager has ended.
 
 `GunicornWorker` solves a second problem. gunicorn halts the whole program if a worker fails to boot, but a worker that
 has failed only because the cluster was being restored from its backups should be replaced instead.

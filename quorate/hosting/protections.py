@@ -2,9 +2,9 @@
 
 A *protection* is an option such as --key, --tls-cert or --backup-to. Any process may start the server with its own
 settings, so a script that lacks QUORATE_BACKUP_TO would silently turn the backups off. To prevent that, the data
-directory has a *note*, a small file, with the protections with which it was last served. `refuse_dropping` refuses a
-start without one of them, unless --turn-off names it. `refuse_lacking` covers the opposite case, in which a process
-asks for a protection, but joins a running server that does not have it.
+directory has a note with the protections with which it was last served. `refuse_dropping` refuses a start without one
+of them, unless --turn-off names it. `refuse_lacking` covers the opposite case, in which a process asks for a
+protection, but joins a running server that does not have it.
 
 The note has only the names of the protections, and not their values. So it gives away no secret, and cannot make a copy
 of the directory write to the original's backup target. It also records the path and the inode of its folder, and is

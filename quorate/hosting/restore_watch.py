@@ -4,7 +4,7 @@ A new cluster has to wait until the old cluster's ownership lease is free, and t
 that reads at its start fails during that wait. If its server ended with it, each start would begin the wait anew, and
 the restore would never happen. server.py calls `look` only after the application has failed.
 
-`look` asks the actor `mark`, which deals with the ownership lease, for a *dry run*. That says what would happen if this
+`look` asks the actor `mark`, which deals with the ownership lease, for a dry run. That says what would happen if this
 server tried to take the target over: `is_returning` if it would lead to a restore, and `is_refused` if it cannot.
 `owner_version` changes whenever somebody writes the lease.
 """

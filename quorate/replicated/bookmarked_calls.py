@@ -6,7 +6,7 @@ through. Inside one, suppose that the visitor has seen revision 7:
 1. A query gets `at_least = 7`, which lets it read any state of the local server from that revision on.
 2. If the call returns at revision 9, the bookmark moves to 9.
 3. If the call raises, it may have seen or written a state whose revision we do not know. So the bookmark is put in
-   *doubt*, which makes the next query linearizable.
+   doubt.
 
 With or without a bookmark, a call first waits for any listener of a topic that its task has just created, until that
 listener has learned after which message it begins. Otherwise the call could publish a message that the listener misses.
@@ -105,7 +105,6 @@ def _begin_at_bookmark(client: Client | None, scope: BookmarkScope, call: Invoca
 
 
 def _advance_bookmark[R](client: Client | None, bookmarked: BookmarkedCall, outcome: CallOutcome[R]) -> R:
-    """Move the bookmark to the call's revision, and return the call's value."""
     # A run that `runs_once`, such as a `transaction` block, has the revision 0 if it has made no request. It has then
     # seen nothing, so it must neither replace the bookmark's revision nor settle a doubt.
     if outcome.revision or not outcome.transaction.runs_once:

@@ -13,7 +13,7 @@ into that range. Suppose that a table has the rows "a", "b" and "z", and that ea
 A change without a name keeps all this in memory, and needs neither step 2 nor the last step. Any other has these keys:
 
     replicated/NAME/INSTANCE/~changes/TABLE/CHANGE    the checkpoint, as JSON
-    .../CHANGE/DIGEST                                 an exclusion; we call their common prefix the *folder*
+    .../CHANGE/DIGEST                                 an exclusion
 """
 
 from enum import Enum, auto
@@ -86,16 +86,16 @@ class Checkpoint(Struct, frozen=True, omit_defaults=True, rename={"exclusions": 
 class OwnInserts:
     """Finds the rows that the program's function has put into the table, so that the walk can skip them.
 
-    There is one such object for each run of a batch. A row is the function's *own* in three cases:
+    There is one such object for each run of a batch. A row is the function's own in three cases:
 
-    - It is *inserted*: its key was free before the batch.
+    - Its key was free before the batch.
     - The function has deleted the key, and assigned it again.
     - The function has moved another row there, as in `table["z"] = table.pop("a")` when "z" exists.
 
     rows: The objects that the run has read or assigned, by their stored keys. `rows.reader()` is its transaction.
     prefix: The prefix of the table's keys.
-    salt: The random text that goes into each digest.
-    folder: The prefix of the stored exclusions. It is None if the change has no name, or has had no exclusion yet.
+    salt: The random text that goes into each digest. folder: The prefix of the stored exclusions. It is None if the
+    change has no name, or has had no exclusion yet.
     in_memory: The exclusions of a change without a name.
     """
 

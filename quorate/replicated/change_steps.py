@@ -1,8 +1,8 @@
 """`ChangeSteps`: the two transactions of which a `change_rows` (many_rows.py) consists.
 
 A large table does not fit into one commit, and no row may be changed twice, whichever process dies or joins. So each
-commit also moves a *checkpoint*, which says which keys are left (change_progress.py). For a table with the keys "a" to
-"z", and batches of ten rows, the steps are:
+commit also moves a checkpoint (change_progress.py). For a table with the keys "a" to "z", and batches of ten rows, the
+steps are:
 
 1. `read_checkpoint`, a query, finds no stored checkpoint. It makes up the first one: 0 rows done, "a" to "z" left.
 2. `change_batch`, a command, checks that the store still has none. It calls the program's function for "a" to "j", and
@@ -11,7 +11,7 @@ commit also moves a *checkpoint*, which says which keys are left (change_progres
    has done this batch, or a commit with an unknown outcome has, and the step just returns what it has found.
 
 A change without a name stores no checkpoint. If the function inserts rows that the change has yet to reach, those get
-*exclusions* so that they are skipped. Storing and deleting the exclusions takes some `change_batch` steps of its own.
+exclusions, so that they are skipped. Storing and deleting the exclusions takes some `change_batch` steps of its own.
 
 Like any method, a step may run several times. So it does not keep the new checkpoint, but returns it.
 """

@@ -3,8 +3,7 @@
     class Bank(Replicated, name="bank", stored_as={"wallets": "accounts", "wallets.cents": "sum"}, dropped=["log"]):
         wallets: Table[str, Wallet]
 
-These options name things by *paths*. "wallets" is a field of the class, and "wallets.cents" is a field of the *records*
-in its rows, which are dataclasses or the like. classes.py uses this file in two steps:
+These options name things by paths, such as "wallets" or "wallets.cents". classes.py uses this file in two steps:
 
 1. At the class statement, the `checked_` functions raise TypeError unless the options have the right form.
 2. Once the class has its fields, `add_schema` does the rest. The field `wallets` already has the stored name "accounts"
@@ -80,7 +79,6 @@ def add_schema(cls: Any, fields: dict[str, Field], stored_as: dict[str, str]) ->
     # A class without a name is only a base. Its types may still be variables, so its paths cannot be followed yet.
     has_name = cls._quorate_name is not None
     stored = _by_stored_name(cls, fields)
-    # A field's form is its kind and its types, as in ("Table", (int, User)), or ("value", (int,)) for a plain field.
     forms = {name: field.form() for name, field in stored.items()}
     dropped = [_from_stored_field(path, stored_as) for path in _inherited(cls, "_quorate_dropped")]
 
@@ -123,7 +121,6 @@ def _by_stored_name(cls: Any, fields: dict[str, Field]) -> dict[str, Field]:
 
 
 def _inherited(cls: type, attribute: str) -> list[str]:
-    """Join the lists that a class and each of its bases have in this attribute."""
     return [item for base in cls.__mro__ for item in vars(base).get(attribute, ())]
 
 
@@ -141,7 +138,7 @@ def _add_renamers(label: str, fields: dict[str, Field], names: StoredNames) -> N
     for name, field in fields.items():
         row_type = names.shape.fields[field.stored_name].of[-1]  # For `Table[int, User]`, that is `User`.
         renamer = Renamer(names, row_type, f"{label}.{name}")
-        if renamer.pairs:  # Some record in this field has a renamed field.
+        if renamer.pairs:
             field.rename_with(renamer)
 
 

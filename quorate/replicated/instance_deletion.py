@@ -1,8 +1,8 @@
 """`delete_instance`: deletes all rows of an instance, however many there are.
 
 An instance is nothing but the keys with its prefix, so `delete_instance(Room.on(client, "lobby"))` deletes the range of
-keys under `replicated/room/lobby/`. It spares the *counters*, which are the highest key of each `Table.add` and the
-last id of each topic, so that no key or id is handed out twice.
+keys under `replicated/room/lobby/`. It spares the counters, which have the highest key of each `Table.add` and the last
+id of each topic, so that no key or id is handed out twice.
 
 The deletion is no transaction, but a few of etcd's commands that delete a range. `_Deletion` chooses them one by one,
 and `_DeleteInstance` sends them, from a thread or from a task. Each command carries the guards of the caller's locks
@@ -84,8 +84,8 @@ delete_instance: Final = _DeleteInstance()
 class _Deletion:
     """Chooses the commands that delete an instance. The caller sends them, blocking or not, until it `is_done`.
 
-    Each command asks to delete the *current range*, from `_start` to `_end`. If that is large, the servers go on
-    deleting it by themselves, in steps, which is a *sweep*. The ranges come in this order:
+    Each command asks to delete the current range, from `_start` to `_end`. If that is large, the servers go on deleting
+    it by themselves, in a sweep. The ranges come in this order:
 
     1. The keys after the counters, which are all of the instance's data.
     2. Only if that has begun a sweep, the definitions of the indexes. The instance's calls wait until the sweep is

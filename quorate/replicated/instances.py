@@ -27,7 +27,8 @@ from storage.kv.messages.layout import CHANGES, INDEXES, KEY_COUNTERS, KEY_RANGE
 from storage.kv.messages.protocol import LIST_LIMIT_MAX
 
 _INTERNAL: Final = (RESERVATIONS_KEY, INDEXES, CHANGES, SCHEDULES, KEY_RANGES, KEY_COUNTERS)
-"""The beginnings of the keys in which Quorate keeps its own records. An instance with only such keys is not listed."""
+"""The beginnings of the keys in which Quorate keeps its own bookkeeping. An instance with only such keys is not
+listed."""
 _PAGE_ROWS: Final = 8
 """A page is small, because one row of an instance is enough to show its name."""
 
@@ -84,7 +85,6 @@ def check_listing(function: str, cls: object) -> None:
 
 
 def _listing(cls: type[Replicated], client: AnyClient | Replicated) -> tuple[Backend, Invocation[list[str]]]:
-    """The query that lists the instances, and the backend to run it on."""
     check_listing("list_instances", cls)
     backend = backend_of(cls.on(client), "list_instances")
     prefix = class_prefix(backend.prefix)
@@ -120,8 +120,8 @@ def names_in(prefix: str, transaction: Transaction) -> list[str]:
 def _read_page(prefix: str, search: _SearchRange, keys: list[str], names: set[str]) -> list[_SearchRange]:
     """Add the instances on a range's first page to `names`, and return the ranges that remain to be searched.
 
-    keys: The keys of that page. Each is the class's prefix, a *segment*, a slash and the rest. The segment is the
-        instance's name, with some characters escaped.
+    keys: The keys of that page. Each is the class's prefix, the instance's escaped name (`segment`), a slash and the
+    rest.
 
     `start` is where the search goes on. It moves past each key, and past the whole instance as soon as a key shows that
     the instance has data.

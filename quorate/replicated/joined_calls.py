@@ -1,14 +1,14 @@
 """Lets a call through a handle join the transaction that is already running.
 
-Suppose that the command `Hotel.move` calls `Room.on(self, "lobby").enter(guest)`. That `Room` is only a *handle*, which
-has no rows, so its call would normally be a transaction of its own. But the move must happen as a whole. So the call
-looks at `RUNNING`, which has the `self` of the running method (method_runs.py), and takes these steps:
+Suppose that the command `Hotel.move` calls `Room.on(self, "lobby").enter(guest)`. That `Room` is only a handle, so its
+call would normally be a transaction of its own. But the move must happen as a whole. So the call looks at `RUNNING`,
+which has the `self` of the running method (method_runs.py), and takes these steps:
 
 1. `is_inside` confirms that the call really comes from that run.
 2. `join` makes a `self` for the room that shares the run's rows, and `enter` runs on that.
 
-The same goes for a call inside a *block*, which is the body of `with transaction(hotel) as tx:`. But a block may make
-the call in a helper that knows nothing of the block, and so the result is `detached` from the block's rows.
+The same goes for a call inside a block. But a block may make the call in a helper that knows nothing of the block, and
+so the result is `detached` from the block's rows.
 """
 
 from contextlib import suppress

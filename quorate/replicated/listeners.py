@@ -1,8 +1,7 @@
-"""`listen`: one reader's place in a topic.
+"""`listen`: one reader's position in a topic.
 
-Each message names the one before it, so a listener needs only its *position*, which is the id of the last message that
-it has taken. Its client has one *feed* for all listeners to the topic (following/topic_feed.py). The feed watches the
-topic, and keeps the latest messages. Its *head* has the topic's last id, and is replaced when new messages come.
+Each message names the one before it, so a listener needs only the id of the last message that it has taken. Its client
+has one feed for all listeners to the topic (following/topic_feed.py).
 
 When a listener has handed out all that it has taken, `_advance` does the first of these that applies:
 

@@ -84,8 +84,8 @@ class MemoryBackend(BaseBackend):
         try:
             return self._commit(call, transaction)
         except StoredDuplicate, TooLarge:
-            # A run may *repair* old rows that an index misses, by saving them again although the method has not changed
-            # them. The refusal may be due to those extra writes, so the call gets another run without them.
+            # The refusal may be due to the run's repairs of old rows (tables/rows.py), so the call gets another run
+            # without them.
             if not transaction.has_repaired:
                 raise
         transaction = Transaction(self.source)
@@ -182,7 +182,7 @@ class MemoryBackend(BaseBackend):
             is_in_this_store = isinstance(fence.client, AsyncMemoryClient) and memory_of(fence.client) is self._memory
             if is_in_this_store and not self._memory.revision_of(fence.guard.key):
                 raise LeaseLost(CLAIM_LOST)
-        elif guard and fence and is_lost_in(self._memory, fence.lock):  # The caller is a singleton.
+        elif guard and fence and is_lost_in(self._memory, fence.lock):
             raise LeaseLost(LOCK_LOST)
 
     async def run_async[R](self, call: Callable[[Transaction], R]) -> CallOutcome[R]:

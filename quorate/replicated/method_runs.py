@@ -3,10 +3,10 @@
 A call such as `desk.book("A7", guests)` may run several times, because a run can lack a row or lose a conflict. So a
 run must leave no trace outside its transaction. For each run, `ReplicatedMethod.run` does this:
 
-1. It makes a new `self`, which is called `state` here. `desk` itself is only a *handle*, and has no data. The state is
-   a copy of the handle whose `_quorate_rows` has the objects that the run has read and changed (tables/rows.py).
+1. It makes a new `self`, which is called `state` here. The state is a copy of the handle `desk` whose `_quorate_rows`
+   has the objects that the run has read and changed (tables/rows.py).
 2. It copies `guests`, so that a `guests.pop()` in a discarded run is not seen by the next. What cannot be copied, such
-   as a closure's variables, is *shared* between the runs, and is checked for changes instead (calls/captured.py).
+   as a closure's variables, is shared between the runs, and is checked for changes instead (calls/captured.py).
 3. It calls the function, and turns the changed rows into the transaction's writes.
 
 If `book` calls `self.notify()`, that starts no transaction, but goes through `run_nested` on the same state. Should
@@ -81,10 +81,6 @@ class ReplicatedMethod[**P, R]:
         self.function: Callable[..., R] = function
         update_wrapper(cast("Any", self), function)  # Only the subclasses in methods.py are callable.
         self.profile = MethodProfile()
-        """What the method's calls have shown so far, such as the row that it reads first.
-
-        It affects only their speed.
-        """
 
     def run(  # noqa: C901 - every call passes here, and each helper would cost it a call
         self,
@@ -213,7 +209,7 @@ class ReplicatedMethod[**P, R]:
         checks it, and names that query in its error.
         """
         rows: Rows = state._quorate_rows
-        if rows.query is not None:  # The caller is a query.
+        if rows.query is not None:
             if not self.is_query:
                 raise TypeError(
                     f"{rows.query} is a query and cannot call the command {self.label}. Make the calling method a "
@@ -234,7 +230,7 @@ class ReplicatedMethod[**P, R]:
             finally:
                 rows.query = None
         # A command calls a command. A savepoint takes time, so there is one only if the exception could be caught.
-        may_be_caught = _may_catch(sys._getframe(2))  # Frame 1 is `BoundMethod.__call__` (methods.py).
+        may_be_caught = _may_catch(sys._getframe(2))  # Stack frame 1 is `BoundMethod.__call__` (methods.py).
         # By this flag, `BoundMethod.__call__` tells a call that this command makes from one that a block makes itself.
         was_nested, rows.has_nested_command = rows.has_nested_command, True
         try:
@@ -285,11 +281,11 @@ _RUN, _RUN_NESTED, _RUN_CHECKED = (
 
 
 def _may_catch(stack_frame: FrameType | None) -> bool:
-    """Whether the method that makes a call in this frame could catch an exception from that call.
+    """Whether the method that makes a call in this stack frame could catch an exception from that call.
 
-    Otherwise the call needs no savepoint, because the exception also undoes the calling method. We look at each frame
-    from the call up to that method, because a helper in between may have the `try`. If no method is found, we cannot
-    tell, and answer True.
+    Otherwise the call needs no savepoint, because the exception also undoes the calling method. We look at each stack
+    frame from the call up to that method, because a helper in between may have the `try`. If no method is found, we
+    cannot tell, and answer True.
     """
     while stack_frame:
         code = stack_frame.f_code

@@ -1,19 +1,19 @@
 """`Queue`, as a method sees it, and `QueueReference`, by which a handle names a queue for `consume`.
 
-Each *ready* item is a row under the queue's prefix, and the order of their *stored keys* is the order of the queue. If
+Each ready item is a row under the queue's prefix, and the order of their stored keys is the order of the queue. If
 `append` chose the next stored key, any two appends would conflict. So it gives the item a provisional key, and the
 store chooses the real one at the commit. Delayed, claimed and failed items are under other prefixes (`state_prefix`).
 
 An item may also have a *job key*, as in `append(mail, key="ann")`, and then replaces the waiting job with that key.
 That needs no read either:
 
-1. The job key becomes a digest, the *tag*, with which the job's stored key ends.
-2. Each tag has a *locator*, a key in the store that holds the stored key of its waiting job. `_append_keyed` writes the
-   locator, and so asks the store to replace that job at the commit.
+1. The job key becomes a digest, its tag, with which the job's stored key ends.
+2. Each tag has a locator, which names its waiting job. `_append_keyed` writes the locator, and so asks the store to
+   replace that job at the commit.
 3. Until then, a scan finds both the old job and the new one. `_shown_at` hides that from the method.
 
-The runs of a *batch* share one commit, so steps 2 and 3 also cover the jobs that its earlier runs have added. If you
-are not interested in job keys, skip the class's last section, and whatever depends on `pending.locators`.
+The runs of a batch share one commit, so steps 2 and 3 also cover the jobs that its earlier runs have added. If you are
+not interested in job keys, skip the class's last section, and whatever depends on `pending.locators`.
 """
 
 import secrets
@@ -133,8 +133,8 @@ class Queue[V](Container):  # noqa: PLW1641 - unhashable, like a list
         A job that a consumer has claimed is no longer waiting, so its attempt goes on. If the result is True, the
         claimed job is not retried, because the waiting job had replaced it. If the result is False, its retries stay.
         """
-        # Say that a consumer is running job A. If B was appended with the same key, it has taken the place of A's
-        # retries, so nothing is left once we remove B and return True. Without B, we return False and change nothing.
+        # Say that a consumer is running job A. If B was appended with the same key, it has replaced A's retries, so
+        # nothing is left once we remove B and return True. Without B, we return False and change nothing.
         self._rows.before_write(self._codec.label)
         tag = checked_tag(key, f"the key of {self._codec.label}.cancel")
         locator = locator_key(self._key, tag)
@@ -366,7 +366,7 @@ class Queue[V](Container):  # noqa: PLW1641 - unhashable, like a list
 
         Until the commit, a scan finds both a replaced job and the new one. Say that the queue holds A, with the job key
         "ann", and then B, and that a method appends C with "ann". A scan finds A, B and C, but the commit will leave C
-        and B. So we show C at A's *place*, which is A's stored key, and nothing at C's own place.
+        and B. So we show C at A's place, and nothing at C's own place.
 
         shown: the new jobs that the loop has already shown, in the places of the jobs that they replace.
         """
@@ -377,7 +377,7 @@ class Queue[V](Container):  # noqa: PLW1641 - unhashable, like a list
             return None
         if not added.startswith(self._key):  # The new job is delayed.
             return None
-        if not self._rows.has(added):  # It has been removed again.
+        if not self._rows.has(added):
             return None
         shown.add(added)
         return added

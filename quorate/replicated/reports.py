@@ -1,9 +1,9 @@
 """`query_instances`: runs one function on many instances of a class, as one query.
 
 We call one such call a *report*. A loop over instances would make a round trip for each, because nothing can predict
-what it will read next. So a report runs the function on many instances side by side, in *rounds*:
+what it will read next. So a report runs the function on many instances side by side, in rounds:
 
-1. The function runs on each instance. All runs read from one *working set*, which is a cache of rows at one revision.
+1. The function runs on each instance. All runs read from one working set.
 2. A run that lacks a row adds that request to the working set's `missed`, and is stopped by `Restart`.
 3. One fetch brings what all runs have missed, and the stopped runs begin again in the next round.
 
@@ -12,8 +12,8 @@ So the number of requests follows the steps of the function, and not the number 
 for those prices.
 
 To the backend, the whole report is one run of one query. That run needs a thread that can wait for each fetch, and a
-working set that it shares with no other call. Only a *long call* has both, which is a call that has been taken out of
-its batch. So a report's first run raises `NeedsThread` at once, and the backend runs it again as a long call.
+working set that it shares with no other call. Only a long call has both. So a report's first run raises `NeedsThread`
+at once, and the backend runs it again as a long call.
 """
 
 from collections.abc import Callable, Iterable
@@ -214,8 +214,8 @@ def _may_run_here(transaction: Transaction, working_set: WorkingSet | None) -> b
         # Only a store in memory and the fast path for a query with one fetch have no working set.
         is_fast_path = transaction.keeps_pages
         return not is_fast_path
-    # `on_miss` is the function by which a run waits for its rows. A *direct* call, which is a blocking call with a
-    # server on its host, has that too, but its fetches count towards its timeout.
+    # `on_miss` is the function by which a run waits for its rows. A direct call has that too, but its fetches count
+    # towards its timeout.
     is_direct = working_set.is_near
     return working_set.on_miss is not None and not is_direct
 

@@ -1,11 +1,9 @@
 """`savepoint`: undoes a part of a command.
 
 A savepoint makes no request, because a command's changes stay in this process until its commit. They are in the run's
-`Rows`, which has the decoded objects and the writes. `Rows.save` records their state when the block begins, and
-`Rows.roll_back` returns to that state if the block raises.
-
-method_runs.py puts the same `Savepoint` around a command that another command calls, if the caller could catch its
-exception.
+`Rows`, which has the decoded objects and the writes. `Rows.save` records their state when the `with` block begins, and
+`Rows.roll_back` returns to that state if its body raises. method_runs.py puts the same `Savepoint` around a command
+that another command calls, if the caller could catch its exception.
 """
 
 from contextlib import AbstractContextManager, nullcontext
@@ -21,7 +19,7 @@ if TYPE_CHECKING:
 
 # The quotes keep `inspect.signature` from looking for a class that this module cannot import.
 def savepoint(state: "Replicated", /) -> AbstractContextManager[None, None]:  # noqa: UP037
-    """Undo the changes of a block if the block raises an exception.
+    """Undo the changes of a `with` block if it raises an exception.
 
         class Stock(Replicated, name="stock"):
             units: Table[str, int]
@@ -39,7 +37,7 @@ def savepoint(state: "Replicated", /) -> AbstractContextManager[None, None]:  # 
         Stock.on(client).take(["tea"])  # False
 
     The exception is passed on, and your command can catch it and continue. Savepoints can be nested, and they cover
-    other instances too. What the block has read still counts for conflicts. A call of another command needs no
+    other instances too. What the `with` block has read still counts for conflicts. A call of another command needs no
     savepoint, because it is undone by itself.
     """
     rows: Rows | None = getattr(state, "_quorate_rows", None)
@@ -52,18 +50,18 @@ def savepoint(state: "Replicated", /) -> AbstractContextManager[None, None]:  # 
 
 
 class Savepoint:
-    """Undoes the changes of its block if that raises.
+    """Undoes the changes of its body if that raises.
 
-    The block can change a row in place if the method already holds its object, so a savepoint has to copy such rows.
+    The body can change a row in place if the method already holds its object, so a savepoint has to copy such rows.
 
     arguments: For a nested command, all objects through which it can reach the rows that its caller holds. That can
-        save copies. None means that the block may reach any of those rows, as a `with` block can through its variables.
+        save copies. None means that the body may reach any of those rows, as a `with` block can through its variables.
     """
 
     def __init__(self, rows: Rows, arguments: tuple[Any, ...] | None = None) -> None:
         self._rows, self._arguments = rows, arguments
         self._saved: list[SavedState] = []
-        """This is a stack, because a program may enter the same object again inside its block."""
+        """This is a stack, because a program may enter the same object again inside its `with` block."""
 
     def __enter__(self) -> None:
         self._saved.append(self._rows.save(self._arguments))
@@ -72,7 +70,7 @@ class Savepoint:
         saved = self._saved.pop()
         self._rows.release(saved)  # This only stops the copying for this savepoint, so we can still roll back.
         # Restart stops a run that lacks a row, and the whole run is then discarded. GeneratorExit only means that a
-        # loop over a generator with this block has ended early. And once the run is over (not `is_open`), it is too
+        # loop over a generator with this savepoint has ended early. And once the run is over (not `is_open`), it is too
         # late to undo anything.
         if kind not in (None, Restart, GeneratorExit) and self._rows.is_open:
             self._rows.roll_back(saved)

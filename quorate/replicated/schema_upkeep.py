@@ -4,17 +4,17 @@ Each backend has a `SchemaUpkeep` as `backend.schema`. This is what happens to `
 process:
 
 1. `on` calls `warm_up`, which begins the *schema check* in the background. That check finds out whether the class fits
-   the stored data, and then opens the class's *gate* (schema/gate.py).
+   the stored data, and then opens the class's gate (schema/gate.py).
 2. The first call waits in `wait_for_check` until the gate is open.
-3. An *index check* follows, which has the servers build the indexes that a growing table lacks
-   (calls/early_builds.py). It is due again whenever the calls have written a certain number of keys.
-4. The first command that writes stores the class's *shape*, with which the next release is compared.
+3. An index check follows, and has the servers build the indexes that a growing table lacks (calls/early_builds.py). It
+   is due again whenever the calls have written a certain number of keys.
+4. The first command that writes stores the class's shape, with which the next release is compared.
 5. Somebody restores a backup, whose data may not fit the class. The client notices that only by a leap in the
    revisions, so each run ends with `confirm_check`, which shows its revision to the gate. The gate closes, and the
    call waits as in step 2.
 
-A method *joins* another object by calling it within its own transaction, as in `Room.on(self, "lobby").enter()`. Such a
-call never reaches the other object's backend, so the caller's upkeep takes these steps for the joined object too.
+A call that joins a running transaction (joined_calls.py) never reaches its own object's backend, so the caller's upkeep
+takes these steps for the joined object too.
 """
 
 import sys

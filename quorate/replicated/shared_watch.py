@@ -1,7 +1,7 @@
 """Lets the loops that watch equal queries share their runs.
 
-A *loop* here is a program's `for count in desk.count.watch()` or its `async for` (query_watch.py), and no event loop. A
-*run* executes the query once, and gives an *answer*: the query's value, with a record of what it has read.
+"Loop" here means a program's `for count in desk.count.watch()` or its `async for` (query_watch.py), and no event loop.
+Each run of the query gives an answer (`SharedResult`).
 
 If a thousand visitors watch `desk.count`, one change should cost one run, and not a thousand. So each loop has a
 `QueryWatcher`, and the watchers of equal queries meet in a `_SharedQuery`. A watcher's first answer comes from a run of
@@ -47,7 +47,7 @@ RETRY_S: Final = 0.1
 """How long a watcher pauses after a run has met an outage."""
 
 _tick: Final = count(1).__next__
-"""Returns the next *tick*, a number that orders the runs and the writes of this process.
+"""Returns the next tick, which orders the runs and the writes of this process.
 
 Revisions would not do, because the revision of a write may be unknown.
 """
@@ -63,7 +63,6 @@ class SharedResult:
     def __init__(self, backend: Backend, outcome: CallOutcome[Any], began: int) -> None:
         self._backend, self.outcome = backend, outcome
         self.began, self.ended = began, _tick()
-        """The ticks at which the run began and ended."""
         self.is_shared = False
         """Whether other loops may get this answer too, so that each needs a copy of the value (query_watch.py)."""
         self.holders: set[object] = set()
@@ -125,7 +124,7 @@ class _SharedQuery:
         """The last answer that was published. It may be outdated by now."""
         self._run: _SharedRun | None = None
         """The last shared run. It may be over by now."""
-        # `original` gives a lock for real threads, even if gevent has patched the module.
+        # Real threads share the lock, so it must not be gevent's patched one.
         self._lock = original("_thread", "RLock")()
 
     def find_or_begin(self, not_before: int) -> SharedResult | _SharedRun | _OwnRun:
@@ -170,7 +169,7 @@ _shared: Final[WeakValueDictionary[Hashable, _SharedQuery]] = WeakValueDictionar
 
 
 class QueryWatcher(ABC):
-    """Gets the answers for one loop, which calls `next_answer` and `until_changed` in turns.
+    """Gets the answers for one loop, which calls `next_answer` and `until_changed` alternately.
 
     The logic is written once, as coroutines. The two subclasses decide whether those suspend a task or block a thread.
 

@@ -3,7 +3,7 @@
 The class has three roles, and each has only some of the attributes:
 
 - `Topic(keep_s=600)` in a class body only declares the field, and says in `_keep_ms` how long messages are kept.
-- `open_topic` makes the *view* that a running method gets as `self.said`. It also has the topic's prefix in `_key`, the
+- `open_topic` makes the view that a running method gets as `self.said`. It also has the topic's prefix in `_key`, the
   codec of its messages, and the run's `_rows`, through which it reaches the transaction.
 - `TopicReference` is what `room.said` gives outside a method. It has no `_rows`, and only tells `listen` where to read.
 

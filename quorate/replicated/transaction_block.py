@@ -4,9 +4,8 @@ This file is the block as its caller sees it, and calls/interactive_batch.py mak
 transaction(shop) as tx:`, `tx` is a new object of the shop's class, whose fields read and write the block's `Rows`,
 just as `self` does in a command. Each read that lacks its row waits for a fetch, and the end of the block commits.
 
-Such an object has the rows in `_quorate_rows`, which is None for a *handle*, the ordinary object from `on`. The context
-variable `RUNNING` has the `self` of the running method or block, so that calls through handles become a part of its
-transaction (joined_calls.py).
+Such an object has the rows in `_quorate_rows`, which is None for a handle. The context variable `RUNNING` has the
+`self` of the running method or block, so that calls through handles become a part of its transaction (joined_calls.py).
 
 Unlike a method, a block does not have its thread to itself until it ends: it may be in a generator that pauses, or may
 hand `tx` to another thread. So `_BlockRows` checks at each use that the caller is still inside the block.
@@ -72,7 +71,7 @@ def _joined_or_new(handle: Any) -> Iterator[Any]:
     """Open a savepoint if a transaction is running already, and otherwise a new block. There are three cases:
 
     - `transaction(self)` in a method, or `transaction(tx)` in a block: the object has rows, and gets a savepoint.
-    - `transaction(shop)` with a handle in the same places: the handle first joins the running transaction.
+    - `transaction(shop)` with a handle in a method or a block: the handle first joins the running transaction.
     - `transaction(shop)` anywhere else opens a new block.
     """
     backend: Backend = handle._quorate_backend
@@ -96,7 +95,7 @@ def _joined_or_new(handle: Any) -> Iterator[Any]:
 
 
 def _new_block(handle: Replicated, backend: Backend, opener: FrameType) -> Iterator[Any]:
-    """Run one block from its start to its commit. opener: the frame with the `with` statement."""
+    """Run one block from its start to its commit. opener: the stack frame with the `with` statement."""
     label, profile = _label_and_profile(type(handle).__name__, opener.f_code)
     # A batch works on calls, so the block poses as the call of a command whose method nobody runs.
     invocation = Invocation(_never_run, label, is_query=False)
@@ -111,7 +110,7 @@ def _new_block(handle: Replicated, backend: Backend, opener: FrameType) -> Itera
     failure = None
     start_meter(call)  # The block is traced and counted like a call.
     try:
-        with block_at_bookmark(backend, call):  # After the commit, this advances the caller's bookmark, if it has one.
+        with block_at_bookmark(backend, call):
             RUNNING.set(running)
             OPEN_BLOCK.set(rows)  # `client.lock` and writes of `client.kv` are now refused (quorate/held_locks.py).
             yield state
@@ -122,7 +121,7 @@ def _new_block(handle: Replicated, backend: Backend, opener: FrameType) -> Itera
     finally:
         rows.close()
         call.transaction.run_aside = None
-        del vars(state)["_quorate_rows"]  # It is a handle from now on.
+        del vars(state)["_quorate_rows"]
         # A block in a generator may be closed from another context, whose own transaction must stay in place.
         if RUNNING.get() is running:
             RUNNING.set(outer)
@@ -134,12 +133,12 @@ def _new_block(handle: Replicated, backend: Backend, opener: FrameType) -> Itera
         # We meter only the block's waits, because the time of its own code holds up no other call.
         began = perf_counter() - batch.waited_s
         stop_meter(call, began, backend.prefix, backend.method_counts, failure)
-        del failure  # Its traceback refers to this frame.
+        del failure  # Its traceback refers to this stack frame.
 
 
 def _begin(backend: Backend, invocation: Invocation[None], opener: FrameType) -> tuple[MethodCall, InteractiveBatch]:
     """Make a block's call, and the batch that sends its requests. The batch begins the run, `call.transaction`."""
-    guard = backend.guard_of(invocation)  # The commit checks these locks, or this job's claim, of the caller.
+    guard = backend.guard_of(invocation)
     call = MethodCall(invocation, guard, timeout_of(backend.client), WaitClock())
     # If the program retries the block after a Conflict, the batch recognizes the retry by `call_site`, and can reserve
     # the contested rows for it.
@@ -147,7 +146,7 @@ def _begin(backend: Backend, invocation: Invocation[None], opener: FrameType) ->
     batch = InteractiveBatch(backend.link_for(call), backend.prefix, call, call_site)
     call.transaction.runs_once = True  # Nothing may ask for a second run, because we cannot repeat the block.
     # `Table.add` takes its keys through `run_aside`, outside the transaction. Otherwise two blocks that add rows to one
-    # table would conflict over the record of which keys are taken.
+    # table would conflict over the range of free keys.
     call.transaction.run_aside = partial(_run_aside, backend, batch)
     return call, batch
 
@@ -194,7 +193,7 @@ class _BlockRows(Rows):
     def __init__(
         self, run: Transaction, backend: Backend, label: str, profile: MethodProfile, opener: FrameType
     ) -> None:
-        # Prefetching looks for keys among a method's arguments. For a block, the caller's variables take their place.
+        # Prefetching looks for keys among a method's arguments. For a block, the caller's variables stand in for those.
         variables = tuple(filter(_may_hold_keys, opener.f_locals.values()))
         super().__init__(run, backend.prefix, query=None, profile=profile, arguments=variables)
         self.client = backend.client
@@ -206,11 +205,11 @@ class _BlockRows(Rows):
         self._thread: tuple[int, int] | None = _this_thread()
         """The process and the thread that have opened the block, or None once it is closed."""
         self._generator = opener if opener.f_code.co_flags & inspect.CO_GENERATOR else None
-        """The frame with the `with` statement, if that is in a generator."""
+        """The stack frame with the `with` statement, if that is in a generator."""
 
     @property
     def is_open(self) -> bool:
-        is_paused = self._generator and not self._generator.f_back  # Only a running frame has a caller.
+        is_paused = self._generator and not self._generator.f_back  # Only a running stack frame has a caller.
         if is_paused or self._thread != _this_thread():
             return False
         return getattr(RUNNING.get(), "_quorate_rows", None) is self
@@ -241,9 +240,9 @@ def _this_thread() -> tuple[int, int]:
 
 
 def _opener(stack_frame: FrameType) -> FrameType:
-    """Walk up from our own frame to the program's frame with the `with` statement.
+    """Walk up from our own stack frame to the program's with the `with` statement.
 
-    That is the first frame that is neither contextlib's own, nor a generator that contextlib runs. Usually we pass
+    That is the first one that is neither contextlib's own, nor a generator that contextlib runs. Usually we pass
     `_joined_or_new` and contextlib's `__enter__`, and stop at the function that has called that.
 
     If the program has its own `@contextmanager` around `transaction`, we pass that in the same way. Its generator is

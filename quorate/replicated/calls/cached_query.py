@@ -12,8 +12,8 @@ The base class (single_fetch.py) runs the method. It keeps what the run has read
 `revision`, and calls `_miss` for anything else. Its `fetch` calls `_send_fetch`, and hides exceptions from the method.
 `_is_stopped` tells it that the run was stopped with `Restart`, so that its result must be discarded.
 
-A *generation* is the cache's present contents, which are all true at the generation's revision. It may be used without
-asking the server until `fresh_until`, which is a few milliseconds after the server last answered.
+The cache's present `CacheGeneration` may be used without asking the server until `fresh_until`, which is a few
+milliseconds after the server last answered.
 """
 
 from typing import Any, Final

@@ -261,7 +261,6 @@ class _Snapshot:
                 ]
 
     def changes(self) -> Iterator[str]:
-        """The names of the objects that have changed since."""
         for name, value, before in self.pickles:
             # An object that can no longer be pickled has changed too.
             with suppress(TypeError):
@@ -316,7 +315,7 @@ def _is_library(file: str, module: str, own_module: str) -> bool:
 class _Pickler(pickle.Pickler):
     """Pickles an object only in order to compare it.
 
-    Nobody loads the output. So an object that cannot or need not be pickled gets a *stand-in*. Pickle wants a pair of a
+    Nobody loads the output. So an object that cannot or need not be pickled gets a stand-in. Pickle wants a pair of a
     function and its arguments for that. The function is always `id`, and is never called. The arguments are what we
     want to compare: the object's identity, or its contents.
     """
@@ -373,7 +372,7 @@ def _names_in(code: CodeType) -> _CodeNames:
         callers_variables = {*code.co_freevars} & {*current.co_freevars}
         steps = (step for step in dis.get_instructions(current) if step.opname != "EXTENDED_ARG")
         # `before` is the instruction that has loaded the owner of an attribute. The first instruction is only ever a
-        # `before`, which loses nothing, because it just sets up the frame.
+        # `before`, which loses nothing, because it just sets up the stack frame.
         for before, step in pairwise(steps):
             if step.opname == "LOAD_GLOBAL":
                 read.add(step.argval)

@@ -1,10 +1,10 @@
 """Shows what calls cost: as OpenTelemetry's spans, as warnings, and as counts in a test.
 
-A `MethodCall` counts its own runs, fetches, commits and seconds as it goes. The *meter* reads those counts: the runner
-calls `start_meter` and `stop_meter` around each call that goes through a batch. `stop_meter` ends the call's span, adds
-to the open `count_requests` blocks, and counts the call for `quorate methods`. If the call was slow, or had many
-fetches or conflicts, `_cause` picks the most likely reason, and `_advice` the remedies. Each reason is logged once for
-each method.
+A `MethodCall` counts its own runs, fetches, commits and seconds as it goes. To read those counts, the runner calls
+`start_meter` and `stop_meter` around each call that goes through a batch. `stop_meter` ends the call's span, adds to
+the open `count_requests` blocks, and counts the call for `quorate methods`. If the call was slow, or had many fetches
+or conflicts, `_cause` picks the most likely reason, and `_advice` the remedies. Each reason is logged once for each
+method.
 
 A warning or a span names a method and a field, which are the program's own words. A warning also names the instance.
 Neither holds a row's key, an argument or a value, because those may be secrets.
@@ -108,20 +108,20 @@ class RequestCount:
 
 
 _counts: Final[ContextVar[tuple[list[RequestCount], ...]]] = ContextVar("quorate_counts", default=())
-"""For each `count_requests` block around this code, a list that has the block's count while the block is open.
+"""For each `count_requests` block around this code, a list that has its count while it is open.
 
-A task that starts inside a block keeps its copy of this variable after the block has ended. So the block empties its
-list at its end, which stops the counting in such tasks too.
+A task that starts inside one keeps its copy of this variable afterwards. So `count_requests` empties its list at its
+end, which stops the counting in such tasks too.
 """
 _counting: Final = RLock()  # It is reentrant, because a signal's handler may make a call.
 
 
 @contextmanager
 def count_requests() -> Iterator[RequestCount]:
-    """Count the requests that the calls to replicated objects make inside a block.
+    """Count the requests that the calls to replicated objects make inside a `with` block.
 
-    Use it as `with count_requests() as count`. A call is counted if it finishes inside the block, and comes from this
-    thread or task, or from a task that it starts. `stale` queries and `client.kv` are not counted.
+    Use it as `with count_requests() as count`. A call is counted if it finishes inside the `with` block, and comes from
+    this thread or task, or from a task that it starts. `stale` queries and `client.kv` are not counted.
 
     Each counted call runs alone and with an empty cache, so that earlier calls cannot hide its cost. An object from
     `in_memory()` gives you the same counts as a client that has no server on its own host.
@@ -261,7 +261,7 @@ def _keeps_losing_over_counter(call: MethodCall, took_s: float) -> bool:
 
 
 def _lacks_index(call: MethodCall) -> bool:
-    """Whether the call's longest scan has taken the place of a lookup, because the servers lacked the index."""
+    """Whether the call's longest scan has replaced a lookup, because the servers lacked the index."""
     key = _scan_of(call).key
     if not key:
         return False

@@ -77,7 +77,6 @@ def expire_left_over(link: BatchLink, first_expiries: Mapping[str, int], commit:
 
 
 async def _existence(link: BatchLink, keys: list[str]) -> dict[str, bool]:
-    """Find out whether each key has a row now."""
     found: dict[str, bool] = {}
     while len(found) < len(keys):  # One fetch may have no room for all of them.
         query = fetch_of(keys[len(found) :], revision=None)

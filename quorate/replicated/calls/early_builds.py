@@ -1,15 +1,15 @@
 """Has the servers build a class's indexes before any call needs them.
 
-The servers build an index once its *definition* is stored as a key beside its table. A lookup stores that key if it has
-to (index_builds.py). That costs little in a *small* table, of up to `AT_ONCE_ROWS` rows, whose index is ready as soon
-as it is defined. But suppose that a release adds an index on "email" to a table of a million users. The first
-`users.by("email").find(...)` would have to wait for the whole build.
+The servers build an index once its definition is stored. A lookup stores it if it has to (index_builds.py). That costs
+little in a small table, of up to `AT_ONCE_ROWS` rows, whose index is ready as soon as it is defined. But suppose that a
+release adds an index on "email" to a table of a million users. The first `users.by("email").find(...)` would have to
+wait for the whole build.
 
-So a *check* of the instance defines the index earlier, in the background:
+So a check of the instance defines the index earlier, in the background:
 
 1. After calls, quorate/replicated/schema_upkeep.py calls `EarlyBuilds.note_use`. A check is due at the instance's first
    use, and again after every `AT_ONCE_ROWS` written keys.
-2. `_Builder.note_use` begins an urgent check at once. Any other waits for a *round*, which checks many instances
+2. `_Builder.note_use` begins an urgent check at once. Any other waits for the next round. We check many instances
    together, once a second, because a process with thousands of instances would otherwise make too many requests.
 3. `_check` counts the rows of the tables that have indexes.
 4. `_enforce_unique` makes the servers enforce the unique indexes.
@@ -150,9 +150,8 @@ class _Builder:
         self.has_listed = False
         """Whether `check_everywhere` has begun."""
         self._has_written = False
-        """Whether this client has written to the class."""
         self._has_seen_rules = False
-        """Whether a check has found or added the class's *rules*, which give all instances its unique indexes."""
+        """Whether a check has found or added the class's rules."""
         self._has_unique = any(layout.is_unique for layouts in tables.values() for layout in layouts)
 
     @property
@@ -219,7 +218,7 @@ class _Builder:
             while start:
                 page = await plain_store(client).list(of_class, start=start, limit=_LISTED_KEYS)
                 sizes = Counter(_instance_prefix(item.key) for item in page.items)
-                start = page.next  # This is the first key of the next page, or "" after the last page.
+                start = page.next
                 cut_instance = _instance_prefix(start)
                 # A key outside of all instances, such as the class's shape, gives no prefix that ends with a slash.
                 if cut_instance in sizes and cut_instance.endswith("/"):
@@ -247,7 +246,6 @@ class _Builder:
             stored = {key for key, (value, _) in zip(keys, answer.rows, strict=True) if value is not None}
             await self._enforce_unique(client, unique, rules, stored, answer.revision)
 
-            # The dict serves as a set that keeps its order.
             large = {table: None for table, count in zip(tables, answer.counts, strict=True) if count > AT_ONCE_ROWS}
             self._note_small_tables(prefixes, large)
             await asyncio.gather(*(self._build(client, prefix, name) for prefix, name in large))
@@ -257,8 +255,7 @@ class _Builder:
     ) -> None:
         """Add the flags and the rules that these unique indexes lack (storage/kv/tables/unique.py).
 
-        The servers keep an index unique if it has a *unique flag*, which is a key beside its definition. A *rule* is a
-        key of the whole class, which makes them give that unique index to all other instances too.
+        A flag makes one instance's index unique, and a rule does so for all instances of the class.
 
         rules: The keys of the rules that the class should have, each with an index that it stands for.
         stored: Those keys of the rules, definitions and flags that exist at `revision`.

@@ -11,9 +11,9 @@ check in the client is not enough, and the servers have to check the lock with e
 Commands are also fenced by each `with client.lock(...)` that they are in. Those locks are in the context variable
 `HOLDS` (quorate/held_locks.py), and `guard_of_command` adds them.
 
-A fence also lets the program's *work*, which is the singleton's function or the job's handler, notice that it has to
-end. `end` wakes the work's threads that are blocked in `wait_while_held` or `wait_until_over`. And `around` carries the
-fence into other threads, which do not inherit `FENCE`.
+A fence also lets the singleton's function or the job's handler notice that its work has to end. `end` wakes the work's
+threads that are blocked in `wait_while_held` or `wait_until_over`. And `around` carries the fence into other threads,
+which do not inherit `FENCE`.
 """
 
 import inspect

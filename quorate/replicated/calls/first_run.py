@@ -8,9 +8,9 @@ objects are unchanged, and otherwise raises Conflict.
 The runner uses one of two classes:
 
 - `FirstRunBatch` runs the method like a block.
-- `FastFirstRun` begins a query on its *fast path*, which answers it without a batch, from one fetch (single_fetch.py)
-  or from the read cache (cached_query.py). Where that path would give up and discard the run, a `FirstRunBatch` takes
-  over in the midst of the method, at the same revision.
+- `FastFirstRun` begins a query on its fast path, which reads from one fetch (single_fetch.py) or from the read cache
+  (cached_query.py). Where that path would give up and discard the run, a `FirstRunBatch` takes over in the midst of the
+  method, at the same revision.
 
 A call's `ending` is what its caller gets: an outcome, an error, or `Handoff.AGAIN` for another run. It is None until
 that is decided. Suppose that a fetch times out while the method reads a row inside `try: ... except Exception:`. The
@@ -101,7 +101,7 @@ class FirstRunBatch(InteractiveBatch):
             # calls however large they are, because those may lose their revision and need a second run.
             sharing.note_answer(was_long=self.fetcher.snapshot.is_open)
             return
-        sharing.note_loss(self._call.contested)  # This raises Conflict unless the shared objects are unchanged.
+        sharing.note_loss(self._call.contested)
         self._hand_to_ordinary_batch()
 
     def _hand_to_ordinary_batch(self) -> None:

@@ -5,8 +5,7 @@ process has the lock by now, so the command must write nothing. It is not enough
 because the lock may be lost in between. So each run makes the guard's key a part of its transaction, which the store
 validates together with the writes. If the key is gone or has a new holder, the call raises LeaseLost.
 
-A consumer's *claim* on the job that it handles guards the handler's calls in the same way. fence.py finds the guards of
-a caller.
+A consumer's claim guards the handler's calls in the same way. fence.py finds the guards of a caller.
 """
 
 from collections.abc import Callable, Iterator

@@ -2,8 +2,8 @@
 
 Suppose that a `gather` makes 300 calls:
 
-1. Each task puts its call into the queue, and awaits a future (`join`). The first finds the *permit* to run batches
-   free (batchers.py), and starts a *driver*, which is a task of the batcher's own.
+1. Each task puts its call into the queue, and awaits a future (`join`). The first finds the permit free (batchers.py),
+   and starts a task as the driver.
 2. The driver gets to run once all 300 have joined. It settles a batch of BATCH_CALLS_MAX (256) calls, which resolves
    their futures, and then one with the other 44 (`_drive`). With the queue empty, it returns the permit and ends.
 

@@ -6,7 +6,7 @@ lies, and the rest of its batch goes on.
 
 Suppose that `Directory.admit("acme")` charges the instance `Account("acme")`, whose balance is contested. The call
 begins in the directory's batcher. Its run has used that balance, so it goes on in the account's batcher, and shares its
-turn with all other calls that need the balance. The other calls of the directory commit without it.
+reservation with all other calls that need the balance. The other calls of the directory commit without it.
 
 No result depends on any of this, because every batch validates what its calls have read.
 """
@@ -59,7 +59,7 @@ def instance_to_wait_in(call: MethodCall, scope: str, obstacles: Collection[str]
     if reached == {scope}:
         return ""
     targets = {instance for instance in reached if instance in obstacles}
-    # A call moves for a contested key only once, and not if it has lost here, because it then has a turn coming.
+    # A call moves for a contested key only once, and not if it has lost here, because it then has a reservation coming.
     # A chained call goes where the first of its chain goes.
     if has_finished and not (targets or call.moved_to or call.was_rejected or call.is_query or call.follows):
         targets = {scope_of(key) for key, _ in used_ranges(call.transaction, []) if key in obstacles} & reached

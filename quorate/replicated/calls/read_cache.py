@@ -1,8 +1,7 @@
 """`ReadCache`: the rows, pages and counts that a client's bookmarked queries have read, for the next such queries.
 
 A query with a bookmark may read any state from the bookmark's revision on, so it can often do without a request. The
-cache maps each *request* to its *answer*. A request is a row's key, a page as `(start, end, reverse, limit)`, or a
-count as `(start, end)`. Pages and counts are together called *ranges*. A cached page also answers the requests for its
+cache maps each request for a row, a page or a count to its answer. A cached page also answers the requests for its
 single rows, as when a visitor opens an item of a list.
 
 The cache is invalidated by polling. Each fetch of such a query names the cache's revision, and this host's server adds
@@ -19,9 +18,8 @@ keep the promises of a bookmark:
 2. A run reads at one revision, which must have reached its bookmark and the client's own last write.
 3. A generation serves only for FRESH_S after the start of a request that the server has answered. So a server that is
    cut off, or that has stopped accepting the client's key, ends the use of the cache too.
-4. A generation belongs to one list of rights, and to one *history*, which is a server's record of recent changes and
-   has a random id. After a restart, a restore or a recovery, or if the server cannot list the changes, the client
-   begins a new generation.
+4. A generation belongs to one list of rights, and to one server's history, which has a random id. After a restart, a
+   restore or a recovery, or if the server cannot list the changes, the client begins a new generation.
 
 This file keeps `fresh_until` and `written` up to date, and cached_query.py checks rules 2 and 3 with them.
 
@@ -74,7 +72,8 @@ class _PageBounds(NamedTuple):
 _Location: TypeAlias = tuple[bytes, Span, _PageBounds | None]
 """Where a range is listed: its prefix and its span in `CacheGeneration._spans`, and its item in `_pages`, if any."""
 _Entry: TypeAlias = tuple[Any, int, int, _Location | None]
-"""An answer, the revision at which it was read, its size, and for a range its place. It is a plain tuple for speed."""
+"""An answer, the revision at which it was read, its size, and for a range its location. It is a plain tuple for
+speed."""
 
 _decode_page: Final = msgpack.Decoder(Rows).decode
 _lowest_key: Final = itemgetter(0)
@@ -83,9 +82,9 @@ _lowest_key: Final = itemgetter(0)
 class CacheGeneration:
     """The answers that are true at one revision, with the least recently used first.
 
-    A changed key makes its own row outdated, and every range whose *span* contains the key. A span is the half-open
-    interval of the keys on which the range depends. To find those ranges without a look at all of them, we group the
-    spans by the common prefix of their two ends. The span from "users/a" to "users/m" is under "users/".
+    A changed key makes its own row outdated, and every page or count that depends on a span with that key. To find
+    those without a look at all of them, we group the spans by the common prefix of their two ends. The span from
+    "users/a" to "users/m" is under "users/".
 
     history: The id of the history that the answers come from, or 0 for none.
     prefixes: The key prefixes that the client had the right to read when the generation began.

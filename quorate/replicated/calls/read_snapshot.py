@@ -1,13 +1,13 @@
 """`ReadSnapshot`: keeps the revision of a long call readable while other calls go on writing.
 
-A call reads all its rows at one revision, but a server soon *compacts* old revisions, and a fetch at one of those
-raises Compacted. So a batch can ask the server to keep a *view* of its revision (storage/kv/state/read_views.py). It
-does that after a few fetches of a *long* call, which runs alone and waits for each row, or once it has lost a revision.
-The `Fetcher` sends all fetches of a batch through this class, and the batch calls `close` at its end.
+A call reads all its rows at one revision, but a server soon compacts old revisions, and a fetch at one of those raises
+Compacted. So a batch can ask the server to keep a view of its revision (storage/kv/state/read_views.py). It does that
+after a few fetches of a long call, or once it has lost a revision. The `Fetcher` sends all fetches of a batch through
+this class, and the batch calls `close` at its end.
 
 There is no request that opens a view. From then on, each fetch simply carries the view's id, and whichever server gets
-it opens the view unless it has it. So both the leader and the *local* server, on the client's host, may have one.
-Correctness depends on neither, because a revision names the same state on every server.
+it opens the view unless it has it. So both the leader and the local server may have one. Correctness depends on
+neither, because a revision names the same state on every server.
 """
 
 import secrets
@@ -114,5 +114,4 @@ class ReadSnapshot:
             self._view_id = 1 + secrets.randbits(52)  # 0 would mean no view.
 
     def _encoded(self, query: Fetch) -> bytes:
-        """The request for a fetch, with the view's id if there is one."""
         return encode(replace(query, reader=self._view_id) if self._view_id else query)

@@ -49,8 +49,7 @@ def count_call(counts: MethodTable, scope: str, call: MethodCall, took_s: float,
         read = rows_read(run) if run.scanned else len(run.read)
         counts.count(names, took_s, read, len(run.writes), call.fetches, None, scope)  # None is for `trouble`, below.
         return
-    # The call has failed, or has lost a commit on its way. `call.runs` counts the runs of its method. If there was
-    # none, the call has no transaction.
+    # The call has failed, or has lost a commit on its way. If its method has never run, it has no transaction.
     read = rows_read(call.transaction) if call.runs else 0
     written = len(call.transaction.writes) if error is None else 0
     has_failed = isinstance(error, Exception)  # An interrupt or a cancellation is no failure of the method.
@@ -64,8 +63,7 @@ def _count_followers(
 ) -> float:
     """Count the committed followers of a call, and return the share of `took_s` that is left for the call itself.
 
-    A consumer's call for one job may take the calls for its next jobs along into its commit. Those are its *followers*.
-    Nobody waits for them, so nobody else would count them.
+    Nobody waits for the calls that are chained to it, so nobody else would count them.
     """
     followers, call.followers = call.followers, ()
     # `pending.writes` has the writes of the whole commit. `job.guard.key` is the key of the consumer's claim on the

@@ -3,12 +3,12 @@
 Handing a call to another thread costs time, but sharing a commit saves more once many threads call. So `settle` takes
 the first of these ways that is open:
 
-1. The call is *direct* if this host's server has a local socket, and sharing would not pay. It is then a batch of its
-   own in its caller's thread, and needs no permit, so several such calls run at once. Sharing pays while the batcher is
-   *crowded*, with more than DIRECT_CALLS_MAX calls, or while a method is *contested*, because its calls have collided.
-2. If the *permit* to run batches is free (batchers.py), the caller takes it, and runs a batch of just its own call.
+1. The call is direct if this host's server has a local socket, and sharing would not pay. It is then a batch of its own
+   in its caller's thread, and needs no permit, so several such calls run at once. Sharing pays while the batcher has
+   more than DIRECT_CALLS_MAX calls, or after a method's calls have collided.
+2. If the permit is free (batchers.py), the caller takes it, and runs a batch of just its own call.
 3. Otherwise the call joins the queue, and its caller sleeps (`_wait`). Whoever next finds the permit free starts a
-   *driver*, a thread that runs the queued calls in batches until none is left (`_drive`).
+   thread as the driver, which runs the queued calls in batches until none is left (`_drive`).
 
 For example, ten threads call at once on a host without a server. The first takes the permit, and the other nine queue.
 When the first call is done, its thread starts a driver, which commits the nine together and wakes their callers.
@@ -253,8 +253,8 @@ class ThreadBatcher(BaseBatcher):
     def _let_callers_return(self, calls: list[MethodCall]) -> None:
         """Yield to the threads whose calls have just ended, for at most half as long as those waited for the cluster.
 
-        A thread that calls again at once then joins the next batch. Otherwise eight such threads would take turns in
-        two groups, and need twice as many commits.
+        A thread that calls again at once then joins the next batch. Otherwise eight such threads would alternate in two
+        groups, and need twice as many commits.
         """
         if self._hub or not calls:
             return

@@ -1,9 +1,9 @@
-"""Keeps the calls for a contested row together while their batch waits for its turn.
+"""Keeps the calls for a contested row together while their batch waits for its reservation.
 
-A batch that has lost a conflict reserves the contested rows, and waits for its *turn*, when that reservation begins.
-Meanwhile its batcher runs later batches. If those committed calls for the same rows, the process would compete with
-itself, and each call would need a turn of its own. So a later batch *parks* such a call behind the waiting batch. When
-that batch ends, the batcher calls `wait_for([])`, and the parked calls return to the front of the batcher's queue.
+A batch that has lost a conflict reserves the contested rows, and waits until that reservation begins. Meanwhile its
+batcher runs later batches. If those committed calls for the same rows, the process would compete with itself, and each
+call would need a reservation of its own. So a later batch parks such a call behind the waiting batch. When that batch
+ends, the batcher calls `wait_for([])`, and the parked calls return to the front of the batcher's queue.
 
 Several threads use a `WaitingBatch` without a lock, and a signal's handler may raise between any two lines. So calls
 move from one collection to another within a single `extend`, which runs no Python code and cannot be interrupted.

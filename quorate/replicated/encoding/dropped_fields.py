@@ -3,8 +3,8 @@
 A field that a record no longer declares normally stays in the store (unknown/unknown_fields.py). With
 `dropped=["users.phone"]`, the row `{"name":"Ann","phone":"1"}` is instead written back as `{"name":"Ann"}`.
 
-The class's *shape* (shapes.py), which describes all its types, leads the way through the JSON. So a key of a dict, or a
-field of another record, stays even if it is called "phone" too.
+The class's shape (shapes.py) leads the way through the JSON. So a key of a dict, or a field of another record, stays
+even if it is called "phone" too.
 
 In the shape, `Type.options()` gives the members of a union. A record with `positions` is stored as an array, so its
 fields are called "0", "1" and so on, and `key_of` turns a field's name into that position.
@@ -72,7 +72,6 @@ class Dropper:
             return False
         is_array = isinstance(tree, list)
         items = {str(index): item for index, item in enumerate(tree)} if is_array else dict(tree)
-        # Find the records and the collections that this object or array may stand for.
         options = [option for kind in types for option in kind.options()]
         records = self._records_for(items, options, is_array=is_array)
         collection_kinds = ("list", "set", "tuple") if is_array else ("dict",)
@@ -83,7 +82,7 @@ class Dropper:
             item_types = [record.fields[name] for record in records.values() if name in record.fields]
             for collection in collections:
                 item_types += collection.item_types(name)
-            if item_types:  # Some type still has a place for this item, so it stays.
+            if item_types:  # Some type still declares this item, so it stays.
                 has_changed |= self._remove(item, item_types)
             elif any((record, name) in self._dropped for record in records):
                 has_changed = True

@@ -9,7 +9,7 @@ b"null")`. This file works that out from the class of the rows, once, when `Inde
 3. `as_serialized` applies a Pydantic serializer, if the field has one.
 4. `index_part` gives the result in the form that the servers get.
 
-In this file, a `record` is not an object but msgspec's *description* of a class, from `msgspec.inspect.type_info`.
+In this file, a `record` is not an object but msgspec's description of a class, from `msgspec.inspect.type_info`.
 msgspec does not look into a Pydantic model, so `_model_field` describes its fields in the same way.
 """
 
@@ -89,12 +89,11 @@ class IndexedAttribute(NamedTuple):
 
     name: str
     value_class: Any
-    """The class of its values, or of their items."""
     part: IndexPart
     """What the servers are told: its stored name, its order and its default.
 
-    The *order*, in `part.kind`, tells them how to sort its JSON, as "plain", "uuid" and "caseless" do. For a
-    collection, it is the order of one item.
+    The order, in `part.kind`, tells them how to sort its JSON, as "plain", "uuid" and "caseless" do. For a collection,
+    it is the order of one item.
     """
     form: Form | None = None
     """A function that gives what a Pydantic serializer stores for a value (stored_forms.py), or None if the values are

@@ -7,8 +7,8 @@ that the store, which sorts bytes, sorts the keys as Python does (storage/kv/mes
 Every read and write of a row passes through `KeyCodec`. So it has shortcuts for the usual keys, which are ASCII texts
 and positive numbers. A shortcut must give exactly the result of the general code below it.
 
-A key's *text* is its part of the store's key. An int has DIGITS digits, and the parts of a tuple are escaped and joined
-by SEPARATOR, so ("a b", "c") becomes "a%20b#c". A `kind` is the class of a key, or of one part of a tuple.
+In the store's key, an int has DIGITS digits. The parts of a tuple are escaped and joined by SEPARATOR, so that the key
+("a b", "c") becomes "a%20b#c". A `kind` is the class of a key, or of one part of a tuple.
 
 At the end, `field_of` and `rows_named` go the other way, and name a stored key's field for messages.
 """
@@ -89,7 +89,7 @@ _PLAIN: dict[type, tuple[str, Callable[[str], Any]]] = {
     datetime: (r"[0-9]{4}-[0-9]{2}-[0-9]{2}T(?!24)[0-9]{2}:[0-9]{2}:[0-9]{2}\.[0-9]{6}Z", datetime.fromisoformat),
 }
 """For each class, a pattern for texts that are surely valid keys and have no escapes, and the function that reads such
-a text. We call those texts *plain*, and `decode` need not encode their keys again to check their spelling.
+a text. `decode` need not encode such a plain key again to check its spelling.
 
 The pattern for str leaves out the characters up to "%", which a tuple escapes, and U+FFFD, which every text escapes.
 The one for datetime leaves out the hour 24, which would be a second spelling of the next midnight."""

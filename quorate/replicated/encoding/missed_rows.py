@@ -4,9 +4,8 @@ Say that a row was stored with "Ann@example.org", and a later release adds a val
 have indexed the stored text, so `find("ann@example.org")` misses the row, although that is the value which the program
 sees. A call that reads such a row logs a warning, and the check of a changed class refuses the release.
 
-An index files a row under *entries*, which are texts that its `definition` derives from the row's JSON. So we compare
-the entries of the stored JSON (`raw`) with those of the JSON that the class would write for what it has read (`known`).
-An `IndexLayout` stands for one index, and its definition has a *part* for each indexed field.
+We compare the index's entries of the stored JSON (`raw`) with those of the JSON that the class would write for what it
+has read (`known`).
 """
 
 from collections.abc import Callable
@@ -63,7 +62,7 @@ class MissedRows:
 
 def _decoder_of_indexed_fields(layouts: list[IndexLayout]) -> Callable[[bytes], Any]:
     """A function that picks the raw JSON of the indexed fields out of a row, with the default for a missing one."""
-    # A field's *place* is its stored name, or its position if the record is stored as an array.
+    # A part's `name` is the field's stored name, or its position if the record is stored as an array.
     defaults = {part.name: part.default for layout in layouts for part in layout.definition.parts}
     positions = [step for step in defaults if isinstance(step, int)]
     # A record that is stored as an array has to be read up to its last indexed position.

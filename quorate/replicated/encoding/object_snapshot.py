@@ -1,14 +1,14 @@
 """`ObjectSnapshot`: remembers what some records and collections hold, so that changes in place can be undone.
 
-A savepoint takes one before its block may run `user.tags.append("x")` (quorate/replicated/tables/saved_rows.py). A deep
-copy of the row would not do, because the method's variables still refer to the original objects. So the snapshot keeps
-each object together with a shallow copy of its contents, and `restore` puts those contents back into the very same
-object.
+A savepoint takes one before its `with` block may run `user.tags.append("x")` (quorate/replicated/tables/saved_rows.py).
+A deep copy of the row would not do, because the method's variables still refer to the original objects. So the snapshot
+keeps each object together with a shallow copy of its contents, and `restore` puts those contents back into the very
+same object.
 
-A command may enter a savepoint for each of many rows, so this has to be quick. It therefore works on *columns*, such
-as the `tags` of all users, and handles all objects of one class with a single `map`, without Python code for each.
+A command may enter a savepoint for each of many rows, so this has to be quick. It therefore works on whole columns,
+such as the `tags` of all users, and handles all objects of one class with a single `map`, without Python code for each.
 For a list of users, the first column is the users. Saving them yields one column for each field, and saving the column
-of `tags` yields a column of all their items. A *group* is the objects of one class in a column.
+of `tags` yields a column of all their items. `_save` takes the objects of one class in a column as a group.
 """
 
 from collections import deque

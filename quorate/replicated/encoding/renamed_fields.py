@@ -7,10 +7,10 @@ rename at each level of the JSON, and `_translated` only follows that plan.
 Names are exchanged, and never overwritten. If a stored row also has a `full_name`, the record sees that value as the
 unknown field `name`. So a translation loses nothing, and can always be reversed.
 
-We call `full_name` the field's *own* name. Writing turns own names into stored ones, and reading does the reverse.
+We call `full_name` the field's *own name*. Writing turns own names into stored ones, and reading does the reverse.
 
-The hard case is a union, whose members may need different renames. If a *tag* such as `kind: Literal["cat"]` tells
-them apart, each member gets a plan of its own. Otherwise one plan has to suit all of them, or the class is refused.
+The hard case is a union, whose members may need different renames. If a tag such as `kind: Literal["cat"]` tells them
+apart, each member gets a plan of its own. Otherwise one plan has to suit all of them, or the class is refused.
 """
 
 from collections.abc import Callable
@@ -71,7 +71,7 @@ class Renamer:
 class _Plan:
     """What to do with a JSON object or array. A plan has either `tag` and `by_tag`, or the other three fields.
 
-    A *step* leads one level down in the JSON. It is a name in an object, or a position in an array, such as "0".
+    A step into an array is a text too, such as "0".
     """
 
     names: dict[str, str] = field(default_factory=dict)
@@ -87,7 +87,7 @@ class _Plan:
 
 
 _Plans = dict[type, _Plan]
-"""The plans for one place, by whether it holds a dict or a list. Empty if nothing is renamed there."""
+"""The plans for one value, by whether it holds a dict or a list. Empty if nothing is renamed there."""
 
 
 def _translated(tree: Any, plans: _Plans, read_tag: Callable[[Any], Any]) -> Any:
@@ -135,7 +135,7 @@ class _Planner:
         """The plans so far, by the `repr`s of their types. A `Type` holds a dict, and so cannot be hashed itself."""
 
     def plans(self, types: list[Type]) -> _Plans:
-        """The plans for a place that has one of these types."""
+        """The plans for a value that has one of these types."""
         if self._shape.records_in(types).isdisjoint(self._names.by_record):
             return {}  # Nothing is renamed here, at any depth.
         options = {repr(option): option for kind in types for option in kind.options()}

@@ -5,7 +5,6 @@ A class with `users: Table[int, User]`, where a `User` has `name: str` and `age:
     fields:  {"users": Type("Table", of=(Type("int"), Type("record", name="users")))}
     records: {"users": RecordShape({"age": Type("int"), "name": Type("str")}, required=("name",))}
 
-A *record* is a dataclass, a Pydantic model or the like, and a *path* such as "users.age" names one of its fields.
 schema/ compares the shapes of two releases, and the shell's commands use them to understand rows without the program's
 code.
 
@@ -96,7 +95,7 @@ class RecordShape(Struct, frozen=True, omit_defaults=True):
     fields: dict[str, Type]
     required: tuple[str, ...] = ()
     positions: tuple[str, ...] | None = None
-    """The names in Python of an array's fields.  Only they show that two fields have changed places."""
+    """The names in Python of an array's fields. Only they show that two fields have been swapped."""
     forbids_unknown: bool = False
     """Whether reading fails if the JSON has a field that the record does not declare."""
 
@@ -321,7 +320,6 @@ def _is_pydantic_json(metadata: Any) -> bool:
 
 
 def _model_fields(model: Any) -> dict[str, _DeclaredField]:
-    """The stored fields of a Pydantic model."""
     if not model.__pydantic_complete__:
         model.model_rebuild()
     # Pydantic has split the constraints off, so we put them back. `Annotated` needs at least one note, hence the None.

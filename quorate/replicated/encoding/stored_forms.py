@@ -8,9 +8,8 @@ index_attributes.py refuses an index on a field that declares a serializer direc
 union, a type alias or the model's config, and only the model knows them all. So we never interpret a serializer. We put
 the value into a blank instance, and have the model write that.
 
-The servers must also be told an *order* (their type `Kind`), which says how to turn what is stored into an *entry*, the
-text under which they index the row. `order_of` finds one by trying the form on sample values. For example,
-serializers of a `datetime` get these orders:
+The servers must also be told in which order to sort what is stored (their type `Kind`). `order_of` finds one by trying
+the form on sample values. For example, serializers of a `datetime` get these orders:
 
     the serializer         stores                       order
     isoformat()            "2031-11-23T16:57:38+02:00"  "datetime", as without a serializer
@@ -212,7 +211,6 @@ def _index_by(order: Kind) -> IndexDefinition:
 
 
 def _has_one_entry(order: Kind, *stored: Any) -> bool:
-    """Whether all these stored values get the same entry in an index of this order."""
     entries = {_index_by(order).entry_of_tree([value]) for value in stored}
     return len(entries) == 1 and None not in entries
 

@@ -4,8 +4,7 @@ For `stored_as={"users.full_name": "name"}`, the result is `by_record == {"users
 once for each class. renamed_fields.py then uses the result to translate each row.
 
 The paths are followed through the class's shape (shapes.py), which names each record after the first path that leads to
-it. That is why the record `User` is called "users" above. Here, `record` is always such a name, and a *step* is one
-of the dotted parts of a path.
+it. That is why the record `User` is called "users" above. Here, `record` is always such a name.
 """
 
 from collections.abc import Iterable, Mapping
@@ -18,7 +17,7 @@ from quorate.replicated.encoding.shapes import ANY, ShapeBuilder
 class StoredNames:
     """The renamed fields in the records of one replicated class.
 
-    A rename applies wherever that class stores the record, because the field has its new name in all those places.
+    A rename applies wherever that class stores the record, because the field has its new name there too.
 
     label: The name of the class, for errors.
     forms: The kind and the annotations of each of its fields, as in {"users": ("Table", (int, User))}.

@@ -21,7 +21,7 @@ import msgspec
 import msgspec.inspect
 
 MissingFields = list[tuple[Any, str]]
-"""The fields that a value's JSON lacks, each as a record and a name. We also call them *gaps*.
+"""The fields that a value's JSON lacks, each as a record and a name. The code calls them `gaps`.
 
 msgspec writes only what is in a dataclass's `__dict__`. If it decodes a row that lacks `age: int = 0`, or if that field
 has `init=False`, the 0 is only an attribute of the class, and would not be written. The row must get the default all

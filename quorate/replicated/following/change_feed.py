@@ -3,9 +3,9 @@
 Each query could have a long poll of its own on the store, but a thousand queries over one room should need only one. So
 queries share their polls, and most of this file decides how wide each poll is.
 
-Suppose that one query has read the row "seats/A7", and another has scanned the prefix "seats/B". Each is then a
-*reader* that waits for a change, and that key and that prefix are their *targets*. One poll for "seats/" serves both.
-It also brings the changes of "seats/C1", which we call *unread*, because they concern none of its readers.
+Suppose that one query has read the row "seats/A7", and another has scanned the prefix "seats/B". Both then wait as
+readers (`_WaitingQuery`), with that key and that prefix as their targets. One poll for "seats/" serves both. It also
+brings the changes of "seats/C1", which we call *unread*, because they concern none of its readers.
 
 The polls of one instance are in a `_ScopeFeed`, and follow these rules:
 
@@ -72,7 +72,6 @@ class _WaitingQuery:
         self.woken: asyncio.Future[BaseException | None] = asyncio.get_running_loop().create_future()
         """Its result is None if the query should run again, and otherwise the error that has ended one of its polls."""
         self.polls: dict[_WatchedKeys, _Poll] = {}
-        """The poll that serves each of its targets."""
 
     def wake(self, error: BaseException | None = None) -> None:
         if not self.woken.done():
@@ -149,7 +148,7 @@ def _field(target: _WatchedKeys) -> list[str]:
 
 
 class _ScopeFeed:
-    """The polls of one *scope*, which is an instance, or the part of it that the client may read.
+    """The polls of one instance, or of the part of it that the client may read.
 
     The client keeps its shared feed for the scope in `feeds_of(client)`, until the last poll has ended.
     """
@@ -174,8 +173,8 @@ class _ScopeFeed:
     def _make_poll(self, subscription: _Subscription) -> _Poll:
         """Make a poll for a target that no poll covers.
 
-        Its *siblings* are all polls of the scope, or after a split those of the same field. If there are too many, the
-        new poll replaces them, and asks for the prefix that all their targets share.
+        If the scope has too many polls, or after a split the target's field does, the new poll replaces them, and asks
+        for the prefix that all their targets share.
         """
         if self._is_split:
             siblings = [poll for poll in self._polls if _field(poll.target) == _field(subscription.target)]

@@ -1,8 +1,7 @@
 """`FetchingSource`: the rows of a `stale` query that needs more than the client's copy has.
 
-A transaction reads from a *source*, through `get`, `page`, `count` and the like. This one first asks a `PartialCopy`,
-which has some rows of one instance at one revision, and raises `Miss` for the others. Say that the copy is at revision
-7, and that the query reads `self.stock["pen"]`, which the copy lacks:
+This source first asks a `PartialCopy`, which has some rows of one instance at one revision, and raises `Miss` for the
+others. Say that the copy is at revision 7, and that the query reads `self.stock["pen"]`, which the copy lacks:
 
 1. `get` blocks, and asks a server for that key as of revision 7 (`_read_rows`). Any server that has the revision will
    do, so no quorum is needed, and the query still sees one state.

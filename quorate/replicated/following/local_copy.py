@@ -2,13 +2,13 @@
 
 The copy begins with the instance's first rows, and gains the rows that queries fetch later. Queries read its `view`,
 which is a `PartialCopy` of the rows at one revision, with the time at which that revision was last known to be current.
-That time gives a query's `age_s`. The rows of a view never change, so each update *publishes* a new view.
+That time gives a query's `age_s`. The rows of a view never change, so each update publishes a new view.
 
 The loop `_follow` asks for the changes since the view's revision. It does that by stale reads, because their answers
 say how old the server's own state is. A watch would not do, because a silent watch cannot tell a quiet store from a
 server that is cut off. So a watch only wakes the loop.
 
-A query fetches at the revision of its view, and the copy may move on before it takes that *answer* in. So the copy also
+A query fetches at the revision of its view, and the copy may move on before it takes that answer in. So the copy also
 keeps its recent changes, and applies them to such an answer first.
 
 All of this runs on the client's loop, except that other threads read `view`, set `is_used` and call `keep`.
@@ -125,7 +125,6 @@ class LocalCopy:
         """
         rows = self.view.rows.copy()
         self._fetched_bytes = 0
-        # The answers from earlier revisions, collected in one partial copy for each revision.
         earlier: dict[int, PartialCopy] = {}
         # Other threads may append meanwhile, so we take only the answers that are there now.
         for _ in range(len(self._fetched)):

@@ -1,7 +1,7 @@
 """`PartialCopy`: the part of the store that a local copy knows, at one revision.
 
 A `stale` query runs on it (stale.py), and a `LocalCopy` keeps it up to date (local_copy.py). It can know four things:
-that a key has a value, that a key is absent, that it has *all* rows of a span of keys, and how many rows a span has. If
+that a key has a value, that a key is absent, that it has all rows of a span of keys, and how many rows a span has. If
 it has all of the span from "a" to "m", then a key "c" that it lacks is absent, and a new row "d" is taken in. For
 anything that it does not know, it raises `Miss`.
 
@@ -12,8 +12,7 @@ Once queries can see a partial copy, its rows and its revision never change, so 
 is true at that revision: further `answers`, and the `_sort_keys` that lookups compute. Its successor is made from a
 `copy`, which shares most of its memory.
 
-Transactions pass keys as texts, while the rows are kept under bytes. A *span* includes its start, but not its end. A
-*sort key* is an entry of an index, as a text that sorts like the indexed values.
+Transactions pass keys as texts, while the rows are kept under bytes.
 """
 
 from bisect import bisect_left, bisect_right
@@ -274,8 +273,8 @@ class PartialCopy:
     def advance(self, changes: Iterable[KeyChange], revision: int) -> None:
         """Move on to a later revision. `changes` must have all changes up to it, and may also have earlier ones.
 
-        A change has the key's record `before` and `after` it. A record is the value with its deadline and the like, or
-        None if the key did not exist. `before` is LEFT_OUT if the server's answer had no room for it.
+        A change has the key's stored value `before` and `after` it, or None if the key did not exist. `before` is
+        LEFT_OUT if the server's answer had no room for it.
         """
         for change in changes:
             if change.revision <= self.revision:
@@ -288,7 +287,7 @@ class PartialCopy:
                 # The servers hide an expired row before they delete it. We cannot know whether a count was fetched in
                 # between, and so lacks this row already. So we forget the counts around the key.
                 self._counts = {span: n for span, n in self._counts.items() if not span[0] <= change.key < span[1]}
-            elif change.before is None or change.after is None:  # This is an insert or a deletion.
+            elif change.before is None or change.after is None:
                 for start, end in self._counts:
                     if start <= change.key < end:
                         self._counts[start, end] += -1 if change.after is None else 1

@@ -1,10 +1,10 @@
 """Makes the requests for all of a client's listeners to one topic (quorate/replicated/listeners.py).
 
-Each stored message names the id that it follows, so the messages form a chain. A listener's *position* is the id after
-which it goes on, and a *gap* is a position whose next message is missing.
+Each stored message names the id that it follows, so the messages form a chain. A listener's `position` is the id after
+which it goes on. The chain has a gap if the next message is missing.
 
 A feed watches the topic, and keeps the latest part of the chain for a few seconds. Its `head` has the topic's last id.
-With each batch of new messages, the feed replaces its head, and marks the old one as *outdated*. That wakes the
+With each batch of new messages, the feed replaces its head, and marks the old one as outdated. That wakes the
 listeners, and each takes the messages after its own position.
 
 So a feed has no queue for each listener. A listener that has fallen behind the feed's part of the chain calls `fetch`,
@@ -173,12 +173,12 @@ class TopicFeed:
         return await asyncio.shield(self._fetches[position])
 
     async def _fetch(self, position: str) -> MessagePage:
-        """Read the page after a position. That takes a *slot*, since a client reads only a few pages at a time."""
+        """Read the page after a position. A client reads only a few pages at a time."""
         slots = page_slots_of(self._client)
         if not position or slots.locked():
-            # Reading only the last id is cheap, and needs no slot. If all slots are taken, we try that first. A
-            # listener that is already at the end then needs no page, and an outage raises its error without a wait for
-            # a slot.
+            # Reading only the last id is cheap, and does not count as a page. If the client is at its limit, we try
+            # that first. A listener that is already at the end then needs no page, and an outage raises its error
+            # without a wait.
             page = await self._read("")
             if position in ("", page.last_id):
                 return page

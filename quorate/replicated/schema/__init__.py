@@ -5,10 +5,10 @@ changes that default to `Role.ADMIN.value`. Its first call goes like this:
 
 1. gate.py holds the call back, and starts one check for the whole client.
 2. class_schema.py describes the class: its shape, its defaults, its validators, and a digest of its source files.
-3. store_check.py fetches the list of earlier releases (registry.py). None has this digest, so this is no restart
-   (registration.py).
-4. compatibility.py compares the class with the second release, and finds a *risk*: the default "user" became "admin",
-   which matters if a row lacks `role`.
+3. store_check.py fetches the *registry*, which is the stored list of the class's versions (registry.py). None has this
+   digest, so this is no restart (registration.py).
+4. compatibility.py compares the class with the second release, and finds a risk (risks.py): the default "user" became
+   "admin", which matters if a row lacks `role`.
 5. store_check.py reads the table in all instances, and asks that of each row (row_predicates.py). The row
    {"name": "Ann"} lacks the field, so the call raises HarmfulChange.
 6. The user runs `change_rows` in the second release. The gate's next check finds no such row, adds the third release
@@ -19,6 +19,10 @@ of the table (shape_file.py, samples/). That is why it gives the same ids.
 
 store_check.py makes its requests through store_access.py, and leaves a new unique index to unique_indexes.py.
 readiness.py begins the same check without a call, so that a refused release gets neither requests nor jobs.
+
+A default is recorded only once for each record, at a *location*, which goes by the first path to that record. So if a
+user's `home` and `work` are both an `Address`, the location of "users.work.city" is "users.home.city". For a field of
+the class itself, it is the field's name.
 
 The rules of step 4 are in value_rules.py, validator_rules.py, field_rules.py and default_rules.py. Each takes the class
 with its earlier releases (new_release.py), and yields risks (risks.py).

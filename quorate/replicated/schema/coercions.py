@@ -1,17 +1,18 @@
 """Finds where a class accepts more than its shape says. The notes that say so are a stored format.
 
-A class's *shape* is the stored description of its names and types. `quorate import` checks rows against that, because
-it does not have the class. But a shape that says `int` does not prove that "7" is unreadable: Pydantic converts it, and
-a validator may take anything. So a class stores *notes* beside its shape, in the field `leeway` of its entry in the
-registry. With them, the import can tell a row that surely fails from one that may be converted.
+`quorate import` checks rows against a class's shape, because it does not have the class. But a shape that says `int`
+does not prove that "7" is unreadable: Pydantic converts it, and a validator may take anything. So a class stores notes
+beside its shape, in the field `leeway` of its entry in the registry. With them, the import can tell a row that surely
+fails from one that may be converted.
 
-A note has a field of the class, a *place* in it, and *how* that place is read. For example, `("users", "home", "lax")`
-says that Pydantic reads each field called `home` in the rows of `users`. A place has only the last name of a path, so a
-note holds for all records in those rows that have a field of that name. The constants below list the kinds of notes.
+A note has a field of the class, a location in it, and how the value there is read. For example, `("users", "home",
+"lax")` says that Pydantic reads each field called `home` in the rows of `users`. Here, a location has only the last
+name of a path, so a note holds for all records in those rows that have a field of that name. The constants below list
+the kinds of notes.
 
 `coercions_of` finds the notes in two walks. `_of_type` walks msgspec's description of a type. That ends at a Pydantic
-model, so `_of_schema` goes on in the model's *core schema*, which is the tree of dicts by which Pydantic validates a
-value. Both yield pairs of a place and a how.
+model, so `_of_schema` goes on in the model's core schema, the tree of dicts by which Pydantic validates a value. Both
+yield the last two parts of each note.
 """
 
 from collections.abc import Iterator, Mapping
@@ -24,14 +25,14 @@ import msgspec.inspect
 from quorate.replicated.encoding.shapes import Renames, ShapeBuilder
 
 CoercionNote: TypeAlias = tuple[str, str, str]
-"""A field of the class, a place in it, and how that is read.
+"""A field of the class, a location in it, and how that is read.
 
-The place is KEY for a table's key, ROW for the whole row, or the stored name of a record's field at any depth.
+The location is KEY for a table's key, ROW for the whole row, or the stored name of a record's field at any depth.
 """
 KEY: Final = "~key"
 ROW: Final = ""
 KEYS: Final = "~keys"
-"""A suffix for a place in a Pydantic model. "prices~keys" stands for the keys of the dicts in `prices`."""
+"""A suffix for a location in a Pydantic model. "prices~keys" stands for the keys of the dicts in `prices`."""
 
 CONVERTED: Final = "converted"
 """The program's own code sees the value first, and may take anything."""
@@ -46,7 +47,7 @@ The shape alone does not show that, because it also lists constraints that nothi
 """
 RUST_ENGINE: Final = "engine:rust-regex"
 PYTHON_ENGINE: Final = "engine:python-re"
-"""Some model in the row matches patterns with this engine.  The place of both notes is ROW."""
+"""Some model in the row matches patterns with this engine. The location of both notes is ROW."""
 SCHEMA: Final = "schema:"
 """Begins a digest from `schema_note`. An entry of Quorate 0.7.0 has no such notes, no engines, and no KEYS."""
 EXTRA_ALLOWED: Final = "extra:allowed"
@@ -60,7 +61,7 @@ EXCLUDED: Final = "excluded:"
 OWN_NAME: Final = "named:"
 """Precedes the name in Python of a field that `stored_as=` renames."""
 OWN_DEFAULTS: Final = "own-defaults"
-"""Some record in the row may give a missing field another value than its recorded default.  The place is ROW."""
+"""Some record in the row may give a missing field another value than its recorded default. The location is ROW."""
 
 _IGNORED_KEYS: Final = ("ref", "schema_ref", "metadata", "serialization", "default", "fields", "microseconds_precision")
 """The keys of a core schema that `schema_note` leaves out. Editing this list changes the stored digests."""
@@ -116,7 +117,7 @@ def _outline(part: Any) -> str:
 
 
 def _converted(location: str, schema: Mapping[str, Any] | None = None) -> list[tuple[str, str]]:
-    """Return the notes for a place where any value may pass, with the digest of the schema that reads it."""
+    """Return the notes for a location where any value may pass, with the digest of the schema that reads it."""
     return [(location, CONVERTED), (location, schema_note(schema or {}))]
 
 
@@ -178,7 +179,6 @@ def _may_replace_defaults(cls: Any) -> bool:
 
 
 def _of_renames(fields: Mapping[str, tuple[str, tuple[Any, ...]]], renames: Renames) -> Iterator[CoercionNote]:
-    """Yield a note with the name in Python for each renamed field in the rows."""
     for field, (_, types) in fields.items():
         builder = ShapeBuilder()
         builder.type_of(types[-1], field)
@@ -212,7 +212,7 @@ def _of_type(info: Any, location: str, seen: set[int]) -> Iterator[tuple[str, st
         seen.add(id(info))
         for field in info.fields:
             yield from _of_type(field.type, field.encode_name, seen)
-    # These attributes hold the inner types of an `Annotated`, a collection or a union, which share its place.
+    # These attributes hold the inner types of an `Annotated`, a collection or a union, which share its location.
     parts = [getattr(info, name, None) for name in ("type", "item_type", "key_type", "value_type")]
     for part in filter(None, (*parts, *getattr(info, "types", ()), *getattr(info, "item_types", ()))):
         yield from _of_type(part, location, seen)
@@ -229,7 +229,7 @@ def _of_enum(cls: Any, location: str) -> Iterator[tuple[str, str]]:
 def _of_schema(schema: Any, location: str, known: dict[Any, Any]) -> Iterator[tuple[str, str]]:
     """Yield the notes for a core schema, and for all schemas inside it.
 
-    known: the schemas that others can refer to, by their `ref`. The same dict also has a key `(ref, place)` for each
+    known: the schemas that others can refer to, by their `ref`. The same dict also has a key `(ref, location)` for each
         reference that we have followed, so that the walk ends for a model that contains itself.
     """
     kind = schema["type"]
@@ -265,7 +265,7 @@ def _may_take_anything(schema: Any) -> bool:
 
 
 def _inner_schemas(schema: Any) -> Iterator[Any]:
-    """Yield the schemas inside one that describe the same place, such as a list's items or a union's choices."""
+    """Yield the schemas inside one that describe the same location, such as a list's items or a union's choices."""
     for name in ("schema", "items_schema", "values_schema", "choices"):
         inner = schema.get(name, [])
         if name == "choices" and schema["type"] == "tagged-union":

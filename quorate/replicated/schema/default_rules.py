@@ -1,8 +1,8 @@
 """The rules for defaults. A row that lacks a field reads its default, so a changed default changes that row.
 
 If `role: str = "user"` becomes `role: str = "admin"`, the row {"name": "Ann"} turns into an admin. So each rule yields
-a *risk* that counts only if some row lacks the field. A default factory may be slow or have side effects, so a risk
-with `ask_factory` puts off its call until such a row is found. There are four cases:
+a risk that counts only if some row lacks the field. A default factory may be slow or have side effects, so a risk with
+`ask_factory` puts off its call until such a row is found. There are four cases:
 
     the last release has recorded    the class has        we compare
     a value                          a value              the two values
@@ -10,9 +10,7 @@ with `ask_factory` puts off its call until such a row is found. There are four c
     only a digest of a factory       either               that digest with the class's, if it has one
     nothing, as the field is new     a factory            the factory's values with each other
 
-`release.last` is the release that the class is compared with, and `release.own` describes the class in the same form.
-`old` and `new` are one field as those two see it, and its `name` is the key under which its default is recorded. The
-text of a finding's `change` is hashed into the id that users have in `accept=`, so it must never be reworded.
+The text of a finding's `change` is hashed into the id that users have in `accept=`, so it must never be reworded.
 """
 
 from collections.abc import Callable, Iterator

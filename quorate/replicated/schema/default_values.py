@@ -1,11 +1,10 @@
 """Compares the values of defaults, and redacts those that may be secrets, such as `os.environ["API_KEY"]`.
 
-Each release records its defaults, in the store's list of releases (the *registry*) and in the file of `check_shape`, so
-that the next release can tell whether one has changed. Neither of the two should give a secret away.
+Each release records its defaults, in the registry and in the file of `check_shape`, so that the next release can tell
+whether one has changed. Neither of the two should give a secret away.
 
-A default is handled as a *tree*, which is its decoded JSON. Any part of it can be replaced with a digest, as in
-`{"user": "admin", "key": "<digest 3fa9>"}`, and the tree can then still be compared with one that has the real value.
-The digests are a stored format.
+Any part of a default's tree can be replaced with a digest, as in `{"user": "admin", "key": "<digest 3fa9>"}`, and the
+tree can then still be compared with one that has the real value. The digests are a stored format.
 """
 
 import re

@@ -1,8 +1,8 @@
 """`Defaults`: works out the value of each default of a class, so that the next release can tell whether it has changed.
 
 A row that was stored before a field existed reads that field's default, so a new default changes old data. To notice
-that, the *registry*, which is the stored list of the class's releases, records each default as a *tree* of decoded
-JSON. A default that is meant to differ gets the marker COMPUTED, and is never compared:
+that, the registry records the tree of each default. A default that is meant to differ gets the marker COMPUTED, and is
+never compared:
 
     default                         recorded     how we know
     "user"                          "user"       It is a constant.
@@ -14,9 +14,6 @@ JSON. A default that is meant to differ gets the marker COMPUTED, and is never c
 The constructor settles the first three. It does not call the last two, because a factory may be slow or have side
 effects. `is_still` calls a factory once, to confirm a recorded value. Only `value` calls it several times, to find out
 whether it varies. `recorded` then gives the registry what is known by that time.
-
-Each default has a *place*: "title" for a field of the class itself, and "users.role" for the field `role` of the
-*record*, such as a dataclass, that the class's shape calls "users".
 """
 
 import sys
@@ -51,7 +48,7 @@ class Defaults:
     described: has the class of each record, with the record's name and fields in the shape.
     renames: each record that `stored_as=` applies to, with the stored names of its renamed fields.
     plain: the defaults of the class's own fields.
-    varying: the places for which the class accepts `PATH:varies`, so that their defaults are never compared.
+    varying: the locations for which the class accepts `PATH:varies`, so that their defaults are never compared.
     files: the program's source. A value that it spells out is neither a secret nor random.
     """
 
@@ -64,7 +61,8 @@ class Defaults:
         files: SourceFiles,
     ) -> None:
         self.factories: dict[str, Callable[[], Any]] = {}
-        """The default factories by their places. One such as `list` is not among them, because it gives a constant."""
+        """The default factories by their locations. One such as `list` is not among them, because it gives a
+        constant."""
         self.known: dict[str, Any] = {}
         """The tree of each default, or COMPUTED. A factory is missing until `value` has found out whether it varies."""
         self._public: set[str] = set()
@@ -143,8 +141,8 @@ class Defaults:
     def recorded(self) -> dict[str, Any]:
         """Return the values for the registry.
 
-        The defaults of the class's own fields, whose places have no dot, get digests in place of possible secrets. Such
-        a default may be stored nowhere else, whereas a record's default usually ends up in the rows anyway.
+        The defaults of the class's own fields, whose locations have no dot, get digests in place of possible secrets.
+        Such a default may be stored nowhere else, whereas a record's default usually ends up in the rows anyway.
         """
         trees = self._first_values | self.known
         for location in trees:

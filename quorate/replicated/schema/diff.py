@@ -1,16 +1,16 @@
 """Compares two shapes of a class, and says what each change does to the data.
 
-A *shape* has the stored names and types of a class. `compare` first looks for data that the new class would not find,
-because the class's name, a field or the form of a table's keys has changed.
+`compare` first looks for data that the new class would not find, because the class's name, a field or the form of a
+table's keys has changed.
 
 It then asks two questions of each remaining field (read_check.py). Can the new class read all that the old one may have
 written? And can the old class read what the new one writes, as it must during a deploy and after a rollback? If
 `age: int` becomes `age: int | None`, the first answer is yes and the second no, so the finding is that "users.age
 breaks a rollback". Only types count here. compatibility.py adds defaults, enums and validators.
 
-A field that the class no longer declares is *removed*, and its values stay stored. If the class lists its path in
-`dropped=`, the field is *dropped*, and each row loses it when it is next written. `misspelled_drops` finds typing
-errors in that list, such as "users.phnoe", which would silently drop nothing.
+The values of a removed field stay stored, unless the class lists its path in `dropped=`. Each row then loses it when it
+is next written. `misspelled_drops` finds typing errors in that list, such as "users.phnoe", which would silently drop
+nothing.
 """
 
 from collections.abc import Iterator

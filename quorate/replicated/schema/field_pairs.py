@@ -1,8 +1,6 @@
 """Pairs the fields of two versions of a class, so that a rule can look at the old and the new side of each.
 
-A *shape* has the stored names and types of a class. A *path* such as "users.home.city" leads from a field of the class
-to a field of a *record*, such as a dataclass. If the rows of `users` change from `User(name, phone)` to
-`User(name, age)`, `paired_fields` yields these pairs:
+If the rows of `users` change from `User(name, phone)` to `User(name, age)`, `paired_fields` yields these pairs:
 
     path           old.type   new.type
     users          the table  the table
@@ -59,15 +57,14 @@ class ShapeField(NamedTuple):
 
     @property
     def table(self) -> str:
-        """The same as `field` for a place inside a record, but "" for a field of the class itself."""
+        """The same as `field` for a field inside a record, but "" for a field of the class itself."""
         return self.field if self.record else ""
 
 
 def paired_fields(old: Shape, new: Shape) -> Iterator[tuple[ShapeField, ShapeField]]:
-    """Yield an old and a new `ShapeField` for each field of either version, in the class and in the records that both
-    have.
+    """Yield the old and the new side of each field of either version, in the class and in the records that both have.
 
-    If a version lacks the field, the `type` of its place is None.
+    If a version lacks the field, the `type` of its side is None.
     """
     for key in old.fields | new.fields:
         yield ShapeField(key, "", key, old.fields), ShapeField(key, "", key, new.fields)

@@ -5,10 +5,6 @@ A removed field's values stay in the rows, under its name. So after `User(name, 
 - `User(name, mobile)` would hide all numbers if that is meant as a rename (`gone_field_risks`).
 - Once `User(name)` is accepted, a later `User(name, phone)` would read the old numbers (`returning_field_risks`).
 
-`release.last` is the release that the class is compared with. `old` and `new` are one field as that release and the
-class see it, and the `type` is None on the side that lacks it. Its `path`, such as "users.phone", begins with the
-class's `field`, "users", and ends with the `key` "phone" in a `record`, which is "" for a field of the class itself.
-
 The text of a finding's `change` is hashed into the id that users have in `accept=`, so it must never be reworded.
 """
 

@@ -14,13 +14,12 @@ client's loop and is shared by all waiting calls. From then on, a call only has 
 Every state but UNCHECKED is a *verdict*. A failed request, as in an outage, gives none and changes no state. The call
 fails as any call would, and the next one asks again. Any other error of the check is only logged, and the gate opens.
 
-A check can also begin without a call, for a worker or a load balancer's *probe* (readiness.py). Such checks also cover
+A check can also begin without a call, for a worker or a load balancer's probe (readiness.py). Such checks also cover
 classes that the program has only imported. POSTPONED keeps them from writing anything for a class that is never used.
 
-The check compares the class with the *registry*, which is the stored list of its earlier versions, also called its
-*shapes* (registry.py). A version that is in the list is only restarting, and usually passes at once. A gate has one
-more job: after a program's first write, `note_writes` adds its class to that list, so that the next release has
-something to be compared with.
+The check compares the class with the registry. A version that is in that list is only restarting, and usually passes at
+once. A gate has one more job: after a program's first write, `note_writes` adds its class to that list, so that the
+next release has something to be compared with.
 """
 
 import asyncio
@@ -158,7 +157,7 @@ class SchemaGate:
             self._task.add_done_callback(self._forget)
 
     def _forget(self, task: asyncio.Task[Exception | None]) -> None:
-        """Let go of a finished check, because it refers to the client. A later check may have taken its place."""
+        """Let go of a finished check, because it refers to the client. A later check may have replaced it."""
         if self._task is task:
             self._task = self._check = None
 
@@ -173,7 +172,8 @@ class SchemaGate:
           check in the next pass, because it has not had its full timeout.
         - It is postponed, because a probe began it before this call came. The next pass begins a real check.
 
-        We raise copies of the errors, so that a kept error gets no traceback, whose frames would refer to the client.
+        We raise copies of the errors, so that a kept error gets no traceback, whose stack frames would refer to the
+        client.
         """
         began = monotonic()
         self._has_been_called = True
@@ -219,7 +219,7 @@ class SchemaGate:
         except HarmfulChange as error:
             if str(error) != str(self.refusal):  # The check is repeated, but the same refusal is logged only once.
                 _log.error("%s", error)
-            self.refusal = error.with_traceback(None)  # Its frames refer to the client.
+            self.refusal = error.with_traceback(None)  # Its stack frames refer to the client.
             if not self.is_open:  # If this is a second gate, its main gate may have opened it in the meantime.
                 self._enter(_GateState.REFUSED)
             self._recheck_at = monotonic() + RECHECK_S + _RECHECK_FACTOR * (monotonic() - began)

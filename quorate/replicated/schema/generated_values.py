@@ -3,8 +3,6 @@
 Take `since: date = date.today()`. Python computes that default once, at the import, so we cannot ask for it again to
 see whether it varies. But its value is today's date, and the program's source files do not spell that date out. So we
 take it to be generated, and tomorrow's release is not refused for a changed default.
-
-A *tree* is decoded JSON, in which a date or a UUID is a text.
 """
 
 import re

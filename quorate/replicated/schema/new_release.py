@@ -1,8 +1,7 @@
 """`NewRelease`: a class together with the earlier releases whose rows it will meet. The rules of a deploy work on this.
 
-The *registry* is the stored list of a class's versions. Say that an application has deployed A and then B, and has
-rolled back to A. A script S uses the same data, and so is another *program* with its own entry. For the application's
-next class:
+Say that an application has deployed A and then B, and has rolled back to A. A script S uses the same data, and so is
+another program with its own entry. For the application's next class:
 
 - `last` is A. The rules mainly compare the class with that release.
 - `undone` is [B], and `other_programs` is [S]. Their rows may be in the store too, so some rules also look at them.
@@ -26,7 +25,8 @@ class NewRelease:
     def __init__(self, declared: ClassSchema, registry: Registry, served: SchemaVersion | None = None) -> None:
         self.declared, self.registry = declared, registry
         self.own = declared.entry
-        """The class, described as an entry. An entry's `facts` have its defaults and the members of its enums."""
+        """The class, described as an entry like `last`. An entry's `facts` have its defaults and the members of its
+        enums."""
         self.shape = declared.shape()
         # Taking the last change back is no new change, so a revert is compared with the release that it returns to.
         same = served or same_release(declared, registry)

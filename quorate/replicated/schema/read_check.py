@@ -8,11 +8,10 @@ the written and the reading type side by side:
 3. So the walk goes through `tags` to the items of the list. There `int` has a reader, but None has not, and `_misfit`
    reports that "users.tags cannot read old rows".
 
-diff.py runs the check in both directions: for an *upgrade*, in which the old class is the writer, and for a rollback.
+diff.py runs the check in both directions: for an upgrade, in which the old class is the writer, and for a rollback.
 
 A type's `kind` is a name such as "int" or "record", `of` has its inner types, and `options()` gives the members of a
-union. An enum is a union of "member" types. A *record* is a dataclass or the like, and has `positions` if it is stored
-as an array.
+union. An enum is a union of "member" types. A record has `positions` if it is stored as an array.
 """
 
 from collections.abc import Iterator
@@ -116,8 +115,7 @@ class ReadCheck:
             # A dict can read a record that is stored as an object, and a list one that is stored as an array.
             if read.kind != "record":
                 return read.kind == ("dict" if record.positions is None else "list")
-            # Another record can read it if both are objects or both are arrays, and no *tag* contradicts. A tag is a
-            # field with only one possible value.
+            # Another record can read it if both are objects or both are arrays, and none of their `tags` contradicts.
             other = self._reader.records[read.name]
             has_its_tags = all(other.tags().get(name, tag) == tag for name, tag in record.tags().items())
             return has_its_tags and (record.positions is None) == (other.positions is None)

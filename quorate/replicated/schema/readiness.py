@@ -3,7 +3,7 @@
 Each class has a gate (gate.py), which normally has the class checked at its first call. But a new release that would be
 refused must not take over from the old one in the first place. So these functions begin the checks without a call:
 
-- `hosted` asks `are_schemas_checked` in `is_ready()`, which answers the readiness *probes* of a load balancer.
+- `hosted` asks `are_schemas_checked` in `is_ready()`, which answers the readiness probes of a load balancer.
 - Consumers, schedules and singletons wait for `until_schemas_checked` before they take any work.
 """
 
@@ -39,7 +39,7 @@ class _Readiness:
         """Whether there has been a moment at which each class had passed or plainly fitted. It never becomes False
         again."""
         self.plainly_fitting: set[ClassSchema] = set()
-        """The classes that *plainly fit*: `look_ahead` has seen, without reading rows, that their check will pass."""
+        """The classes of which `look_ahead` has seen, without reading rows, that their check will pass."""
 
 
 _readiness: Final[WeakKeyDictionary[Client, _Readiness]] = WeakKeyDictionary()
@@ -123,7 +123,6 @@ def _classes_to_expect(used_names: set[str]) -> list[tuple[ClassSchema, str]]:
 
 
 def _begin_due_checks(client: Client) -> list[SchemaGate]:
-    """Begin the checks that are due. Returns the gates that are refused or have no verdict."""
     gates = (gate for by_key in gates_of(client).copy().values() for gate in by_key.copy().values())
     waiting = [gate for gate in gates if gate.refusal or not gate.has_verdict]
     for gate in waiting:

@@ -1,9 +1,8 @@
-"""Finds the defaults in *records*: dataclasses, Pydantic models, msgspec Structs, attrs classes and named tuples.
+"""Finds the defaults in records: dataclasses, Pydantic models, msgspec Structs, attrs classes and named tuples.
 
-Each of those libraries keeps its defaults in another way. If the rows of `users` have `role: str = "user"` and
-`token: UUID = field(default_factory=uuid4)`, `defaults_in_records` yields the value "user" for the *place*
-"users.role", and the factory `uuid4` for "users.token". A place is the name that the class's shape gives the record,
-followed by the field's stored name.
+Each of those libraries keeps its defaults in another way. If the rows of `users` have `role: str = "user"` and `token:
+UUID = field(default_factory=uuid4)`, `defaults_in_records` yields the value "user" for the location "users.role", and
+the factory `uuid4` for "users.token".
 """
 
 import dataclasses
@@ -28,7 +27,7 @@ class FieldDefault(NamedTuple):
 
 
 def defaults_in_records(described: ShapeBuilder, renames: Renames) -> Iterator[FieldDefault]:
-    """Yield the defaults in all records of a class, each under its place.
+    """Yield the defaults in all records of a class, each under its location.
 
     described: has the class of each record, with the record's name and fields in the shape.
     renames: each record that `stored_as=` applies to, with the stored names of its renamed fields.

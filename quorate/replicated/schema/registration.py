@@ -1,23 +1,22 @@
-"""Finds a class's entry in the *registry*, which is the stored list of its versions, and adds or updates that entry.
+"""Finds a class's entry in the registry, and adds or updates that entry.
 
-A *release* is one state of the program's source files, and it *serves* while a process runs it. Releases with the same
-fields and defaults share an entry. An entry's `codes` are the digests of their files, and the entry with the highest
-`turn` is the one that has last begun to serve. Here is what five starts do to the list:
+A release is known by the state of the program's source files. Releases with the same fields and defaults share an
+entry. An entry's `codes` are the digests of their files, and the entry with the highest `turn` is the one that has last
+begun to serve. Here is what five starts do to the list:
 
     start                        entries                     why
     the first release            A (turn 1)                  It gets a new entry.
     a restart                    A (turn 1)                  `served_as` finds its digest in A.
     only a method is edited      A (turn 1)                  `same_release` finds A, which gains its digest.
     a field is added             A (turn 1), B (turn 2)      It gets a new entry.
-    a rollback to the first      A (turn 3), B (turn 2)      `served_as` finds A, which gets the next turn.
+    a rollback to the first      A (turn 3), B (turn 2)      `served_as` finds A, which gets the next `turn`.
     or a revert in edited files  A (turn 3), B (turn 2)      `same_release` finds A, so this is a rollback too.
 
 `_entry_in` makes that choice, `added_to` applies it to the list's JSON, and `register` writes the result to the store.
 An entry also lists the fields that have been removed so far, which `note_removed_fields` passes on to the codecs.
 
-`declared` is always the class of this process. Several *programs*, such as an application and a script, can use the
-same stored class, and each has its own series of entries. An entry of Quorate 0.11.0 or earlier has recorded less, and
-the code recognises it by its `reads`, which is None. A *place* names a default, as "users.role" does.
+`declared` is always the class of this process. An entry of Quorate 0.11.0 or earlier has recorded less, and the code
+recognises it by its `reads`, which is None.
 """
 
 from contextlib import suppress
@@ -46,11 +45,9 @@ class _EntryUpdate(NamedTuple):
 
 def served_as(declared: ClassSchema, registry: Registry) -> SchemaVersion | None:
     """Return the class's entry if this very release has served before, so that this is a restart or a rollback."""
-    # `looks_like` compares the fields, the members and the indexes, but not the defaults. The latest entry comes
-    # first.
     similar = [entry for entry in reversed(registry.in_serving_order) if entry.looks_like(declared.entry)]
     for entry in similar:
-        if declared.files.digest in entry.codes:  # Those are the digests of the releases that have served as it.
+        if declared.files.digest in entry.codes:
             return entry
     # Quorate 0.11.0 and earlier have recorded no digest of the files, so we take equal defaults for the same
     # release.
@@ -70,7 +67,7 @@ def same_release(declared: ClassSchema, registry: Registry) -> SchemaVersion | N
 
 def _has_defaults_of(declared: ClassSchema, entry: SchemaVersion) -> bool:
     """Whether each default that an entry has recorded is still the same. One that varies (COMPUTED) is skipped."""
-    recorded = entry.facts  # This is `entry.reads`, or else what 0.11.0 has recorded in its stead.
+    recorded = entry.facts
     # An entry of 0.11.0 needs a looser comparison. It has the fields that `stored_as=` renames under their names in
     # Python, so `has_records` overlooks a field that only one side has. It may also have sorted a list, so
     # `is_sorted` overlooks the order.
@@ -155,8 +152,8 @@ def _defaults_for(declared: ClassSchema, old: SchemaVersion, registry: Registry)
     """
     recorded = old.reads.defaults if old.reads else {}
     kept = {location: recorded[location] for location in declared.defaults.factories if location in recorded}
-    # These are the records of the versions that may have written rows since this entry last served. An entry
-    # without `reads` has no turn that would tell, so all versions count then.
+    # These are the records of the versions that may have written rows since this entry last served. An entry without
+    # `reads` has no `turn` that would tell, so all versions count then.
     writers = [entry.shape.records for entry in registry.entries if entry.turn > old.turn or not old.reads]
     for location in declared.defaults.factories.keys() - kept:
         record, _, key = location.rpartition(".")

@@ -1,8 +1,8 @@
 """`SchemaRisk`: a harm that a changed class may do, and what the store must hold for that harm to be real.
 
-If `email: str | None` becomes `email: str`, the risk's *finding* is that "users.email cannot read old rows". That is
-true only if some row has None there. So the risk also has a predicate, which the caller tries on the rows of `users`,
-and the finding counts only once a row *confirms* it. A change therefore passes when the rows have been prepared for it.
+If `email: str | None` becomes `email: str`, the risk's finding is that "users.email cannot read old rows". That is true
+only if some row has None there. So the risk also has a predicate, which the caller tries on the rows of `users`, and
+the finding counts only once a row confirms it. A change therefore passes when the rows have been prepared for it.
 """
 
 from collections.abc import Callable, Iterable

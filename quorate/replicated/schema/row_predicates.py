@@ -9,8 +9,7 @@ decode a row with the new class and encode it again. They then compare the `stor
 shows what the class has made of each value.
 
 The class's shape leads the way through a row (quorate/replicated/encoding/shapes.py). The last of a field's inner
-types, `of[-1]`, is that of its rows, and `of[0]` is that of a table's keys. A *tree* is decoded JSON, a *record* is a
-dataclass, a Pydantic model or the like, and a *member* is one of an enum or a `Literal`.
+types, `of[-1]`, is that of its rows, and `of[0]` is that of a table's keys.
 """
 
 import re
@@ -75,7 +74,7 @@ class ShapePredicates:
         return any(isinstance(leaf, str) and leaf for leaf in _leaves(values, has_keys=False))
 
     def has_member(self, moved: dict[str, tuple[str, str]], members: set[str], key: str | None, raw: bytes) -> bool:
-        """Whether the row or its key has a value that has *moved*, so that it would be read as another member.
+        """Whether the row or its key has a value that would be read as another member.
 
         moved: the JSON of each such value, with the name that it had and the name that it has now. If a stored 2 was
             GUEST and would be ADMIN, this is {"2": ("GUEST", "ADMIN")}.

@@ -69,7 +69,7 @@ class StoreAccess:
             if not has_more:
                 return
             last_key, _ = rows[-1]
-            start = last_key + "\0"  # That is the first possible key after this page.
+            start = last_key + "\0"
             if path and path.is_row and path.field not in fields:
                 start = prefix_end(path.table)  # The page ends in a table that nobody asks for, so we skip its rest.
             if monotonic() >= self._progress_at:

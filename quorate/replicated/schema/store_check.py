@@ -2,11 +2,11 @@
 
 `StoreCheck.run` has these steps:
 
-1. It reads the *registry*, which is the stored list of the class's versions (registry.py). A release that has served
-   before is a restart or a rollback. In place of steps 2 and 3, only the defaults of its records are compared.
-2. It compares any other release with the last one (compatibility.py). Each harm is a *finding*, which refuses the
-   release unless the class accepts it. If a finding depends on the data, the check reads the rows of the affected
-   fields, in all instances that the client may read.
+1. It reads the registry (registry.py). A release that has served before is a restart or a rollback. In place of steps 2
+   and 3, only the defaults of its records are compared.
+2. It compares any other release with the last one (compatibility.py). Each finding refuses the release unless the class
+   accepts it. If a finding depends on the data, the check reads the rows of the affected fields, in all instances that
+   the client may read.
 3. It has the servers enforce each new unique index, unless rows share a value there (unique_indexes.py).
 4. It records the release in the registry, so that the next process is a restart. A program that the registry does not
    know yet is usually left out, and gate.py adds it after its first write.
@@ -170,7 +170,6 @@ class StoreCheck:
         return bool(risks)
 
     def _refuse_unaccepted(self, found: _Findings) -> None:
-        """Raise HarmfulChange unless the class accepts all these findings."""
         lines = []
         for finding, key in found.items():
             if not finding.is_among(self._declared.accepted):

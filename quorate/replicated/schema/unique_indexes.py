@@ -2,10 +2,10 @@
 
 The servers learn of an index from three kinds of key. Say that a release adds `unique=["email"]` to the table `users`:
 
-- They build the index once its *definition* is stored beside the table. We then search it for rows that share an email.
-- They keep it unique once it also has its *flag*, which is an empty key beside the definition.
-- Those two cover `users` in one instance. A *rule* is a key of the whole class, which has the servers give the
-  definition and the flag to all instances, also to those that have no rows yet.
+- They build the index once its definition is stored beside the table. We then search it for rows that share an email.
+- They keep it unique once it also has its flag.
+- Those two cover `users` in one instance. A rule of the whole class has the servers give the definition and the flag to
+  all instances, also to those that have no rows yet.
 
 An `IndexLayout` is an index as the class declares it, and a `StoredIndex` is that index in one instance.
 """

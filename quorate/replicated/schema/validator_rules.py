@@ -6,12 +6,9 @@ are the same, but two things can go wrong:
 - `validator_risks`: the row now reads as "ann@example.org". Another row might not be readable at all.
 - `index_risks`: the servers index the stored JSON, so a lookup of "ann@example.org" misses the row.
 
-We cannot tell from its code what a validator does. So each rule only suspects a whole table, and yields a *risk* with a
+We cannot tell from its code what a validator does. So each rule only suspects a whole table, and yields a risk with a
 predicate that tries the class on the stored rows. The text of a finding's `change` is hashed into the id that users
 have in `accept=`, so it must never be reworded.
-
-`release.last` is the release that the class is compared with, and `release.own` describes the class in the same form.
-`old` and `new` are one field as those two see it (field_pairs.py).
 """
 
 from collections.abc import Iterator
@@ -152,7 +149,7 @@ def index_risks(release: NewRelease) -> Iterator[SchemaRisk]:
 def _may_miss_rows(release: NewRelease, table: str, layout: IndexLayout) -> bool:
     """Whether the table must be read to see if this index has its rows under the values that the class reads.
 
-    The servers index the stored JSON, so the index *misses* a row that the class reads with another value.
+    The servers index the stored JSON, so the index misses a row that the class reads with another value.
     """
     if not layout.may_miss:  # The record has no code that could cause that.
         return False

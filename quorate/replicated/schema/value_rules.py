@@ -1,12 +1,7 @@
 """The rules that a stored value must read as before, although its type, its enum or the form of its bytes has changed.
 
-Each `..._risks` function is one rule, and its docstring begins with a change that it refuses. It yields *risks*: a
-finding, with a predicate for the rows that would confirm it. The text of a finding's `change` is hashed into the id
-that users have in `accept=`, so it must never be reworded.
-
-`release.last` is the release that the class is compared with, and `release.own` describes the class in the same form.
-`old` and `new` are one field as those two see it. Its `path`, such as "users.email", begins with the class's `field`,
-"users", and its `name` is the key under which the registry has its enum's members.
+Each `..._risks` function is one rule, and its docstring begins with a change that it refuses. The text of a finding's
+`change` is hashed into the id that users have in `accept=`, so it must never be reworded.
 """
 
 from collections.abc import Iterator
@@ -56,8 +51,7 @@ def _required_by_pydantic(release: NewRelease) -> Iterator[SchemaFinding]:
 def _predicate_for(release: NewRelease, finding: SchemaFinding) -> RowPredicate:
     """Choose the predicate that finds the rows which a changed type harms.
 
-    A change is *silent* if a stored value is read as something else without an error, so that decoding the row
-    would not reveal it.
+    Decoding a row would not reveal a change that `is_silent`.
     """
     if finding.harm is Harm.HIDES and not finding.is_silent:
         return any_row  # The table's keys have changed, for example, so no row would be found.
@@ -127,7 +121,6 @@ def bytes_risks(release: NewRelease) -> Iterator[SchemaRisk]:
     then, now = release.last.details, release.own.details
     for old, new in release.common_fields(release.last):
         has_bytes = "bytes" in str(old.type) and "bytes" in str(new.type)
-        # `text_bytes` lists the fields whose bytes Pydantic stores as text, so this asks whether that has changed.
         if has_bytes and (old.name in release.last.text_bytes) != (new.name in release.own.text_bytes):
             change = "msgspec stores bytes as base64, and Pydantic as text"
         elif has_bytes and then and now and then.encodings(old.name) != now.encodings(new.name):

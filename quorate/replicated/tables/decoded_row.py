@@ -1,15 +1,15 @@
 """`DecodedRow`: what a run keeps for one row, so that at its end it can tell whether to write the row.
 
 Nothing reports a change in place, such as `user.tags.append("x")`. So we encode a value when it is read, and again at
-the end of the run. Such JSON is a *dump*, and the row is written if its two dumps differ:
+the end of the run. The row is written if its two dumps differ:
 
     the run has                 value              first_dump
     read the row                User(name="Ann")   b'{"name":"Ann"}'
     assigned it                 User(name="Bob")   None, so it is written in any case
     deleted it                  ABSENT             None
 
-`objects`, `before`, `displaced` and `was_deleted` matter only for *unknown fields*, which another release has stored
-and this one must write back (quorate/replicated/encoding/unknown/unknown_fields.py).
+`objects`, `before`, `displaced` and `was_deleted` matter only for unknown fields
+(quorate/replicated/encoding/unknown/unknown_fields.py).
 """
 
 from typing import Any

@@ -1,8 +1,7 @@
 """The arguments that the ranges of tables and of indexes have in common: `limit`, `offset` and `after`.
 
-A range's bounds become a *span* `(low, high)` of stored keys, which includes `low` and excludes `high`. `after` is a
-*cursor*, which says where the previous page has ended. With `range("a", "z", after="k")`, only the part of the span
-above "k" is read, or with `reverse` the part below it.
+A range's bounds become a span of stored keys, and `after` says where the previous page has ended. With `range("a", "z",
+after="k")`, only the part of the span above "k" is read, or with `reverse` the part below it.
 """
 
 from collections.abc import (

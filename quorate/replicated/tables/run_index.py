@@ -2,7 +2,7 @@
 
 The servers know only committed rows. Suppose that Ann has the plan "free" and Bob "pro", and that a command sets
 `ann.plan = "pro"`. A `find("pro")` in the same command has to yield both, and `find("free")` nobody. So a lookup merges
-the command's *own* rows, which it keeps as objects, with the rows of the store's index:
+the command's *own rows*, which it keeps as objects, with the rows of the store's index:
 
 1. `_follow_changes` looks for own rows whose indexed value has changed, because nothing reports a change in place. It
    moves Ann to "pro" in `own`.
@@ -12,10 +12,8 @@ the command's *own* rows, which it keeps as objects, with the rows of the store'
 A query changes nothing, and so has no own rows. `page` and `find_few` are shortcuts for it. The last three sections
 build on the same steps: ranges over the items of a list, counts, and the searches for duplicates and missed rows.
 
-Both sources are ordered by *sort keys* such as `<index>/spro#ann`, which have an *entry* that spells the indexed values
-and then the row's key. A *span* is a range of sort keys. In an index on a list (`layout.has_list`), a row has an entry
-for each item. The index *misses* a row that the class reads with another value than the stored one, for example because
-of a new validator. Once a run `has_missed_rows`, its lookups check the decoded value of each row.
+Both sources are ordered by their sort keys. Once a run `has_missed_rows`, its lookups check the decoded value of each
+row.
 """
 
 from collections.abc import Iterable, Iterator
@@ -75,7 +73,7 @@ class RunIndex:
         self._list_entries: dict[str, tuple[Any, dict[str, Any]]] = {}
         """A cache of `entries_of` for a command's rows with lists, because a loop asks for them again at each item."""
         self._ranks: dict[str, int] = {}
-        """When each row became an own row: its *rank* is the number of own rows at the last lookup before that.
+        """When each row became an own row: its rank is the number of own rows at the last lookup before that.
 
         A loop must yield a row only once, although the row becomes an own one as soon as the run reads it. If a loop
         begins with the own rows Ann and Bob, their ranks are below 2, and it takes them from `own`. A row that is read
@@ -301,13 +299,13 @@ class RunIndex:
         """
         rows, prefix_length = self.rows, len(self.stored.table)
         own, others = self._open_sources(span, reverse=reverse, wanted=wanted)
-        # A row comes only once, at its *place*, which is the lowest of its sort keys in the whole range. We pick that
-        # for the own rows here, and `listed.once` does it for the store's rows.
+        # A row comes only once, at the lowest of its sort keys in the whole range. We pick that for the own rows here,
+        # and `listed.once` does it for the store's rows.
         firsts = {key: listed.first_in_range(self.own.sort_keys[key]) for key in {key for _, key, _ in own}}
         own = [(sort_key, key, raw) for sort_key, key, raw in own if sort_key == firsts[key]]
         run = rows.reader()
         for _, key, raw in merge(listed.once(others), own, reverse=reverse):
-            # As in `_merged`, the loop's body may have changed a row, so that its place has left the span.
+            # As in `_merged`, the loop's body may have changed a row, so that this sort key has left the span.
             is_own = rows.is_command and (not raw or rows.keeps(key) or key in run.writes)
             if is_own and not listed.is_on_page(span, self._sort_keys(key, rows.value(key))):
                 continue
@@ -338,7 +336,7 @@ class RunIndex:
 
         That is the number of the store's rows in the span that are no own rows, plus the own rows that are in it now.
 
-        caller: the method's frame, by whose line prefetching learns whether the assigned keys are generated.
+        caller: the method's stack frame, by whose line prefetching learns whether the assigned keys are generated.
         """
         run = self.rows.reader()
         reads = run.reads_of(self.stored)
@@ -353,7 +351,7 @@ class RunIndex:
         elif count is None:  # The servers cannot count, so the rows have to be read.
             others = (1 for _, key, _ in reads.rows(run, span, wanted=limit or 0) if key not in self.values)
             count = sum(islice(others, limit))
-        elif self.values:  # The store has counted the own rows at their old places.
+        elif self.values:  # The store has counted the own rows at their old sort keys.
             count -= self._sort_keys_before(caller).count(*span)
         count += self.own.count(*span)
         return count if limit is None else min(count, limit)

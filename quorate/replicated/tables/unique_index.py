@@ -9,8 +9,7 @@ where it can catch it. For `users[2] = User("ann@example.org")`, this happens:
 3. A change in place, such as `users[2].email = "bob@example.org"`, cannot be seen when it happens. So at the end of the
    run, `finish` calls `check` for the written rows that may still collide.
 
-The index spells a value as an *entry*, and a row with a list has one for each item. Two rows must not share an entry,
-with three exceptions:
+Two rows must not share an entry, with three exceptions:
 
 - Rows that shared an entry before the run may keep it, or else an old duplicate could never be changed.
 - Rows that are assigned together, by `update`, may swap their entries.
@@ -31,8 +30,8 @@ from quorate.replicated.transactions.transaction import prefix_end
 from storage.kv.messages.commit_protocol import ROWS_READ_MAX
 
 _CheckedRow: TypeAlias = tuple[str, Any, Collection[str], bool]
-"""What `check` hands to `assigned` for a row: its key, its indexed value, its entries, and whether it *is alone*. That
-means that a lookup of each entry has found no row at all, so that `finish` need not check the row again."""
+"""What `check` hands to `assigned` for a row: its key, its indexed value, its entries, and whether a lookup of each
+entry has found no row at all, so that `finish` need not check the row again."""
 
 _SCANNED_ROWS_MAX = ROWS_READ_MAX // 2
 """A scan may stand in for the index only up to this size, so that the commit has room for the method's own reads."""
@@ -42,10 +41,10 @@ _HOW_TO_SWAP = ". To swap the values of two rows, assign both rows in one call o
 class UniqueRunIndex(RunIndex):
     """A unique index during one run of a command.
 
-    It has to look in two places for a row with some entry, which we call a *holder* of that entry:
+    A row that holds some entry can be of two kinds:
 
-    - The *own* rows are those that the run has as objects. The base class (run_index.py) keeps their indexed values in
-      `values`, and their sort keys in `own`.
+    - The base class (run_index.py) keeps the indexed values of the run's own rows in `values`, and their sort keys in
+      `own`.
     - All other rows are in the store's index, where `stored.span(entry)` is the range of the entry's holders.
 
     In the methods, `run` is the transaction, and `run.before(key)` is a row's JSON without the run's writes.
@@ -56,8 +55,8 @@ class UniqueRunIndex(RunIndex):
     def __init__(self, rows: Rows, table: str, keys: KeyCodec, codec: ValueCodec, layout: IndexLayout) -> None:
         super().__init__(rows, table, keys, codec, layout)
         self._known_unique: set[str] = set()
-        """The rows that were alone when they were assigned, and have not changed since. `finish` skips them, because
-        any later row with the same entry is checked itself."""
+        """The rows whose entries no other row had when they were assigned, and have not changed since. `finish` skips
+        them, because any later row with the same entry is checked itself."""
         self._has_found_holder = False
         """Whether `_check_holders` has ever found a row with the entry that it looked up. Until then, no row has taken
         over another's entry, so `_check_not_taken_over` is not needed."""
@@ -106,7 +105,7 @@ class UniqueRunIndex(RunIndex):
 
     def finish(self) -> None:
         """At the end of the run, check the rows that the run has written, which it may have changed in place."""
-        self.follow_rows(self.values)  # Through `place`, each changed row leaves `_known_unique`.
+        self.follow_rows(self.values)  # Through `reindex`, each changed row leaves `_known_unique`.
         run, known_unique = self.rows.reader(), self._known_unique
         if self.layout.is_computed:  # A serializer or a property decides the stored form, which may collide too.
             self._check_stored_forms()
@@ -199,7 +198,6 @@ class UniqueRunIndex(RunIndex):
                 raise self._duplicate(other, value)
 
     def _has_now(self, key: str, entry: str) -> bool:
-        """Whether an own row has this entry now."""
         return entry in self.entries_of(key, self.value_at(key))
 
     def _had_before_run(self, key: str, entry: str) -> bool:

@@ -1,8 +1,11 @@
 """What one run of a method reads and writes, as keys and bytes.
 
-A *run* is one execution of a method. A call may need several, because a run is stopped when it lacks a row, and is
-repeated when its commit loses. Each run has a `Transaction`, which reads from a *source* and keeps its writes to
-itself. On a cluster the source is the client's `WorkingSet`, and in memory it is a `StoreSource`.
+A call may need several runs, because a run is stopped when it lacks a row, and is repeated when its commit loses. Each
+run has a `Transaction`, which keeps its writes to itself, and reads from one state of the store, its *source*. On a
+cluster the source is the client's `WorkingSet`, and in memory it is a `StoreSource`.
+
+A run has a *miss* when it reads a row that the working set lacks. A *batch* is a group of calls that share a working
+set, their fetches and their commit.
 
 - transaction.py: the reads and writes of one run
 - scan_caches.py: the pages that its scans have brought, and its written keys in order

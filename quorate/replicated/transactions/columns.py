@@ -1,10 +1,9 @@
 """`Columns`: finds the lists from which a method takes its keys, so that prefetch.py can fetch the next ones.
 
-A method mostly takes its keys from a list: in its arguments, in a row that it has read, or from a loop over a table.
-So the values at hand are sorted into *columns*, one for each list, and one for each field of the records in a list. The
+A method mostly takes its keys from a list: in its arguments, in a row that it has read, or from a loop over a table. So
+the values at hand are sorted into *columns*, one for each list, and one for each field of the records in a list. The
 argument `[Line(item="tea", count=2), Line(item="jam", count=1)]` gives the columns `["tea", "jam"]` and `[2, 1]`. If
-the method then misses the key "tea", which means that it needs a fetch, it is likely to read "jam" next. A *place* is a
-column together with an index in it.
+the method then misses the key "tea", it is likely to read "jam" next.
 
 To collect values takes time, so we add the sources one by one, and only while the sought value is not explained:
 
@@ -156,10 +155,10 @@ class Columns:
         return found
 
     def positions_in_loop(self, variables: Variables, reach: int, value: Any, previous: Any) -> Positions:
-        """Return the places along which a loop may be going, if its last two passes had `previous` and then `value`.
+        """Return the positions along which a loop may be going, if its last two passes had `previous` and then `value`.
 
-        `in_step` keeps the places at which `value` directly follows `previous`. We stop at the cheapest source that
-        explains the loop, so there are three exits.
+        `in_step` keeps those at which `value` directly follows `previous`. We stop at the cheapest source that explains
+        the loop, so there are three exits.
 
         reach: how many further values the caller will prefetch.
         """
@@ -326,7 +325,7 @@ def _builtin_base(kind: Any) -> Any:
 
 @lru_cache(maxsize=1024)
 def _fields_with_slots(kind: Any) -> list[tuple[str, MemberDescriptorType | None]]:
-    """The names of a record's fields, each with its slot, or with None if its place is the record's `__dict__`."""
+    """The names of a record's fields, each with its slot, or with None if it is kept in the record's `__dict__`."""
     attributes = {name: getattr_static(kind, name, None) for name in field_names(kind) or ()}
     return [(name, slot if type(slot) is MemberDescriptorType else None) for name, slot in attributes.items()]
 

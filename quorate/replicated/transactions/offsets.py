@@ -7,8 +7,7 @@ usual ways, so its own writes, the commit's validation and watches need no rules
 For example, with the keys "a" to "z" and `offset=3`, the source's page begins at "d". The run then counts the range
 before "d", which `SplitSource` knows to have three rows, and scans from "d" on.
 
-The *source* is the state that the run reads, such as the rows that a client has fetched. At the first offset,
-`Transaction.split_at_offset` wraps it in a `SplitSource`.
+At the first offset, `Transaction.split_at_offset` wraps the source in a `SplitSource`.
 """
 
 from collections.abc import Callable, Sequence
@@ -31,7 +30,7 @@ def skip_rows(
     count: how many rows the run sees in a range, with its own writes.
     """
     start, end, reverse, limit = request
-    if start >= end:  # The range is empty.
+    if start >= end:
         return (start, end), 0
     # The source skips only stored rows, so it goes too far if the run has inserted some. With `offset=3` and two
     # inserted rows before "d", the run counts five rows in the skipped part. So we try again, and ask the source to

@@ -1,12 +1,12 @@
 """`PrefetchBudget`: decides how many ranges a loop may fetch ahead, by how its earlier predictions have fared.
 
-A pass of the loop is a *miss* if it needs a fetch, and a *hit* if its range is already there. A range that was fetched
-ahead and never used is *waste*. The *reach* is the number of ranges that the fetch of a miss may ask for.
+A pass of the loop is a hit if its range is already there, and otherwise a miss. The *reach* is the number of ranges
+that the fetch of a miss may ask for.
 
 The reach begins at 64. If 60 hits follow, the next miss has a reach of 64 + 8 * 60, so a long loop needs few requests.
 If the predictions keep being wrong, the reach falls to 0, and each pass fetches only its own range.
 
-At each miss, `note_miss` comes first and then `reach`. Unless that is 0, prefetch.py *searches* the method's lists for
+At each miss, `note_miss` comes first and then `reach`. Unless that is 0, prefetch.py searches the method's lists for
 predictions (loops.py), and reports the result to `note_prefetch`.
 """
 

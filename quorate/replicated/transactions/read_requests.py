@@ -30,7 +30,6 @@ from storage.kv.messages.index_entries import is_lookup
 from transport.limits import COMMAND_BYTES_MAX
 
 ReadRequest: TypeAlias = str | Range | PageRequest | OffsetPage
-"""A key, a count or a page."""
 
 FULL_PAGE_ROWS: Final = 1_024
 """The pages of a scan grow to this size. A first page is always smaller, so this size marks a long scan."""
@@ -48,7 +47,7 @@ def next_page(page: PageRequest, last: str) -> PageRequest:
     if reverse:
         end = last
     else:
-        start = last + "\0"  # This is the first text after `last`.
+        start = last + "\0"
     return start, end, reverse, min(limit * PAGE_GROWTH, FULL_PAGE_ROWS)
 
 

@@ -3,17 +3,17 @@
 Take `while (code := uuid4()) in self.coupons`. To fetch that key does not help, because the method then runs again and
 generates another. So the run is told that the key is absent, without asking anybody. Such an assumption is a *guess*.
 
-We have to learn which keys are generated. Each *place*, which is a line of the method that tests for keys of one table,
-has a `Confidence` for that. With "a1" and "b2" as the generated codes, the first call goes like this:
+We have to learn which keys are generated. Each call site that tests for keys of a table has a `Confidence` for that.
+With "a1" and "b2" as the generated codes, the first call goes like this:
 
 1. The first run asks for "a1", and `is_confident` declines to guess. The run is stopped, and "a1" is fetched.
-2. The second run has read the same as the first, and yet asks for "b2". So the place generates its keys. Since "a1" was
-   absent, `is_confident` agrees, and `assume_absent` makes the guess.
+2. The second run has read the same as the first, and yet asks for "b2". So the call site generates its keys. Since "a1"
+   was absent, `is_confident` agrees, and `assume_absent` makes the guess.
 3. The commit checks that "b2" is absent. Later calls guess in their first run, because the method's profile keeps the
    confidence.
 
 A new value of a unique index is guessed too, so that assigning it needs no lookup (`takes_as_free`). That needs no
-learning, because such a value is usually *free*, which means that no row has it.
+learning, because usually no row has such a value.
 
 No caller ever sees the result of a wrong guess. A run that needs no commit is held back until a fetch has confirmed its
 guesses. `Speculation` makes the guesses of one run, and `RunHistory` links the runs of one call and holds them back.
@@ -39,9 +39,9 @@ _USES_MAX: Final = 4 * ROWS_WRITTEN_MAX
 """After so many looks at guessed keys, a run is stopped and has to fetch. That allows four looks at each row that a
 command can write."""
 _PROOFS_AFTER_ERROR: Final = 32
-"""After a wrong guess, so many keys must prove to be absent before the place guesses again. Take a method that draws a
-random key, and often draws one that exists. If it went on guessing, each such run would be discarded and draw anew, so
-its callers would nearly always see an absent key."""
+"""After a wrong guess, so many keys must prove to be absent before the call site guesses again. Take a method that
+draws a random key, and often draws one that exists. If it went on guessing, each such run would be discarded and draw
+anew, so its callers would nearly always see an absent key."""
 
 _Reads: TypeAlias = tuple[list[bytes | None], list[Range], int | None]
 """What a run has read: the values of its single keys, its ranges, and the revision if it has any range. We leave the
@@ -52,14 +52,14 @@ _HeldRun: TypeAlias = tuple[Transaction, Any, BaseException | None]
 
 
 class Confidence:
-    """What one place in a method has shown about the keys that it asks for."""
+    """What one call site in a method has shown about the keys that it asks for."""
 
     def __init__(self, proofs_needed: int = 1) -> None:
         self.proofs_needed = proofs_needed
-        """How many more of its keys must turn out to be absent before the place may guess."""
+        """How many more of its keys must turn out to be absent before the call site may guess."""
 
     def lose(self) -> None:
-        """Stop guessing at this place for a while, because one of its keys existed."""
+        """Stop guessing at this call site for a while, because one of its keys existed."""
         self.proofs_needed = _PROOFS_AFTER_ERROR
 
 
@@ -84,7 +84,7 @@ class Speculation:
     reads_at_stop: _Reads | None = None
     """What the run had read when it was stopped."""
     _declined: tuple[Confidence, Sequence[str]] | None = None
-    """The confidence of the last place at which the run did not guess, and the keys that it lacked there."""
+    """The confidence of the last call site at which the run did not guess, and the keys that it lacked there."""
     _earlier_reads: _Reads | None = None
     """The `reads_at_stop` of the call's previous run."""
     _earlier_declined: tuple[Confidence, Sequence[str]] | None = None
@@ -113,15 +113,15 @@ class Speculation:
     # --- guesses that a generated key is absent -----------------------------------------------------------------------
 
     def is_confident(self, run: Transaction, confidence: Confidence, keys: Sequence[str]) -> bool:
-        """Whether the place with this confidence may guess that these keys are absent, instead of fetching them.
+        """Whether the call site with this confidence may guess that these keys are absent, instead of fetching them.
 
-        This is also where a place earns its confidence, by a comparison with the call's previous run.
+        This is also where a call site earns its confidence, by a comparison with the call's previous run.
         """
         working_set = self.working_set
         if confidence.proofs_needed and self._earlier_declined:
-            # Suppose that the last run was stopped at this place, and that its keys were fetched. If this run has read
-            # the same up to here and yet lacks keys again, the place generates them. The fetched ones show whether such
-            # keys tend to exist.
+            # Suppose that the last run was stopped at this call site, and that its keys were fetched. If this run has
+            # read the same up to here and yet lacks keys again, the call site generates them. The fetched ones show
+            # whether such keys tend to exist.
             earlier_confidence, earlier_keys = self._earlier_declined
             is_same_call_site = earlier_confidence is confidence
             if is_same_call_site and all(map(working_set.knows, earlier_keys)) and self.repeats_earlier_run(run):
@@ -202,7 +202,7 @@ class Speculation:
     # --- between the runs of a call -----------------------------------------------------------------------------------
 
     def is_refuted(self) -> bool:
-        """Whether a guess is known to be wrong. Its place then loses its confidence."""
+        """Whether a guess is known to be wrong. Its call site then loses its confidence."""
         wrong = [confidence for key, confidence in self.shown.items() if self.working_set.exists(key)]
         for confidence in filter(None, wrong):
             confidence.lose()

@@ -2,9 +2,8 @@
 
 `in_memory()` and local copies read through it. All rows are at hand, so a run is never stopped for a fetch.
 
-A transaction reads from a *source* (`RowSource` in transaction.py), which on a cluster is the rows that the client has
-fetched. This one reads the store's own data directly. It also does what the servers and the client would do together:
-it defines and builds an index when a lookup first needs it, and applies the commit.
+This source also does what the servers and the client would do together: it defines and builds an index when a lookup
+first needs it, and applies the commit.
 """
 
 from itertools import islice

@@ -3,14 +3,13 @@
 To follow a job, begin with consumers.py. These words come up in most files:
 
 - A *slot* is a task of a consumer that handles one item after another. A *chore* is any other task of a consumer.
-- A *token* is the random text with which a consumer asks for one item.
+- A consumer asks for each item with a random `token`.
 - A job's *ending* says how its claim is to end: "done", "retry" (which counts a failure), "give_back" (which does not),
   or "set_aside" (which dead-letters the item).
-- An item's *place* is where it sorts in its queue. It keeps that through all its attempts.
-- An item is *lost* if its claim has run out. After repeated losses it is a *suspect*, and runs alone (suspects.py).
-- A handler or a singleton is *fenced*: its commands take effect only while it still has its claim or its lock.
-- `run` is the command `quorate run`. When that is told to stop, it gives the program a *grace period*, and then kills
-  it.
+- An item keeps its `place` in the queue through all its attempts.
+- An item `is_lost` if its claim has run out. After repeated losses it is a *suspect*, and runs alone (suspects.py).
+- A job that has to wait is *parked*: it keeps its claim without a slot.
+- `run` is the command `quorate run`. When that is told to stop, it gives the program a grace period, and then kills it.
 
 The files are:
 
@@ -38,7 +37,7 @@ The files are:
 - schedules.py: `schedule`, which appends jobs at due times
 - schedule_loops.py: waits for a schedule's due times, and commits
 - schedule_clock.py: the time by which they are due
-- timetable.py: a schedule's record in the store, and when it appends
+- timetable.py: a schedule's state in the store, and when it appends
 - schedule_items.py: its item, which is fixed or comes from a function
 - cron.py: the due times of a cron expression
 - singletons.py: `singleton`

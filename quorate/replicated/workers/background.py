@@ -4,8 +4,7 @@ A subclass only implements `_submit`, which starts its coroutine. That coroutine
 waits for it with `until_stop`. The event is set when the program leaves the `with` block or calls `stop`, or shortly
 before `quorate run` kills the process.
 
-`quorate run`, or `run` for short, is the command that starts the program. When it is told to stop, it gives the program
-a grace period, and announces the end of that in a file. `grace_left_s` reads the file, and returns None before then.
+`run` announces the end of the grace period in a file. `grace_left_s` reads the file, and returns None before then.
 """
 
 import asyncio

@@ -52,8 +52,8 @@ class consume(BackgroundTask):  # noqa: N801 - it is used like a function, as co
         async with consume(site.outbox, send_mail):
             await serve()
 
-    Any number of processes can consume the same queue and share the work. Entering the block does not wait for the
-    cluster. With a `SyncClient`, you can also use a plain `with`, or call `start`.
+    Any number of processes can consume the same queue and share the work. Entering the `with` block does not wait for
+    the cluster. With a `SyncClient`, you can also use a plain `with`, or call `start`.
 
     queue: The queue of an object, or that of a class, as in `consume(Desk.timers, handler, client=client)`. One
         consumer then serves this queue of all instances in turn, also of those that begin later, and calls
@@ -153,7 +153,7 @@ class consume(BackgroundTask):  # noqa: N801 - it is used like a function, as co
         return consumer.stop.released
 
     def _end(self) -> Future[None] | None:
-        released = super()._end()  # This is the future from `_submit`, or None if the consumer is not running.
+        released = super()._end()
         if released and self._consumer.is_called_by_job():
             return None  # A handler that stops its own consumer must not wait for itself.
         return released

@@ -42,7 +42,7 @@ async def await_as_request[R](function: Callable[[], Awaitable[R]]) -> R:
         # it, and in that thread's transaction, so the job gets no thread of its own.
         await close(is_shared=True)
         return await function()
-    # The first query inside this block starts a thread, which ends with the block.
+    # The first query inside this `with` block starts a thread, which ends with it.
     async with asgiref.ThreadSensitiveContext() as context:
         try:
             return await function()

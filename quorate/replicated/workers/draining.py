@@ -4,8 +4,8 @@
 replica. But one of the open web requests may wait for that job, and there may be no other replica. So the consumer
 (consumers.py) asks `may_take` before each claim:
 
-1. The policy first *offers* the oldest item to others, by leaving it alone for OFFER_S.
-2. If the item is still there, nobody else takes items, so this consumer is *needed*.
+1. The policy first offers the oldest item to others, by leaving it alone for OFFER_S.
+2. If the item is still there, nobody else takes items, so this consumer is needed.
 3. A needed consumer takes items for as long as its recent jobs would still fit into the remaining time. Once the queue
    has been empty, the next item is offered again.
 """
@@ -73,7 +73,7 @@ class DrainPolicy:
     async def _oldest(self) -> str | None:
         """The key of the item that the consumer would claim next, or None if that item's queue is empty."""
         queues = self._claims.queues
-        if queue := queues.peek():  # A consumer of all instances has many queues, and this is the one whose turn it is.
+        if queue := queues.peek():  # A consumer of all instances has many queues, and this is the next one.
             found = await self._claims.client.kv.list(queue, limit=1)
             if found.items:
                 return found.items[0].key

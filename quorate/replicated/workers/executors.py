@@ -58,7 +58,6 @@ class HandlerExecutor:
         self._loop, self._home = loop, home
         self._own_loop: OwnLoop | None = None
         self._last: Inbox | None = None
-        """The thread of the last call."""
         self._tasks: set[asyncio.Future[Result]] = set()
         """A future for each coroutine that has not ended."""
 

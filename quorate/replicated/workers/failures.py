@@ -1,13 +1,12 @@
 """Whose fault a job's failure is, and what it costs the item.
 
-When a handler raises, its consumer asks `RetryPolicy` for the job's *ending*, which tells the store what becomes of the
-item. Normally the failure uses up an attempt. The ending is then "retry", with a pause, or after the last attempt
-"set_aside", which dead-letters the item. An outage, a restore, a stop and the exception `Retry` cost nothing, and their
-ending is "give_back". A full store costs nothing either, but gets no ending here. The consumer *parks* that job, which
-keeps its claim for a while, and gives it back only afterwards.
+When a handler raises, its consumer asks `RetryPolicy` for the job's ending. Normally the failure uses up an attempt.
+The ending is then "retry", with a pause, or after the last attempt "set_aside", which dead-letters the item. An outage,
+a restore, a stop and the exception `Retry` cost nothing, and their ending is "give_back". A full store costs nothing
+either, but gets no ending here. The consumer parks that job for a while, and gives it back only afterwards.
 
-One kind of stop does cost an attempt. A web server *recycles* a worker after a number of requests, and a job that
-outlasts every worker would otherwise begin again without end. shutdown.py fails such a job with the text RECYCLED.
+One kind of stop does cost an attempt. A job that outlasts every recycled worker (stops.py) would otherwise begin again
+without end. shutdown.py fails such a job with the text RECYCLED.
 
 A claim that has run out is harder to judge, because no handler has raised. suspects.py deals with that.
 
@@ -169,7 +168,7 @@ def is_from_exit(error: BaseException) -> bool:
 def drop_stack_frames(error: BaseException) -> None:
     """Remove an error's tracebacks, to free the handler's variables now.
 
-    The error, its traceback and the frames refer to each other, and a full garbage collection may be hours away.
+    The error, its traceback and the stack frames refer to each other, and a full garbage collection may be hours away.
     """
     for cause in causes_of(error):
         cause.__traceback__ = None

@@ -1,8 +1,8 @@
 """Parks the jobs that a full store has refused.
 
 If such an item were given back at once, it would be claimed again at once, ahead of the items that could free room. So
-the consumer (consumers.py) *parks* the job, which means that it keeps renewing the claim, and goes on with other items.
-After a pause, all refused items go back to their queue together, which costs them no attempt.
+the consumer (consumers.py) parks the job, and goes on with other items. After a pause, all refused items go back to
+their queue together, which costs them no attempt.
 """
 
 import asyncio
@@ -59,7 +59,7 @@ class RefusedJobs:
     async def _give_back_later(self) -> None:
         """Give all parked items back, once no job has been refused for a whole pause.
 
-        Each refusal begins the pause anew, so that all other items in the queue have had a turn by then.
+        Each refusal begins the pause anew, so that all other items in the queue have been tried by then.
         """
         latest = monotonic() + 10 * _FULL_MAX_S  # Steady refusals must not keep the first jobs parked for ever.
         while (left_s := min(self._refused_at + self._pause_s, latest) - monotonic()) > 0:  # noqa: ASYNC110

@@ -1,8 +1,8 @@
 """`HandlerThreads`: the pool of threads on which the consumers of one client run their handlers (executors.py).
 
 A handler may keep a database connection on its thread, so a consumer wants the same thread for its next job. That is
-why each thread takes its calls from an *inbox* of its own. For one job, the consumer gets an inbox with `take`, puts
-the call into it, and afterwards returns it with `put_back`. The pool grows whenever no thread is idle.
+why each thread takes its calls from an inbox of its own. For one job, the consumer gets an inbox with `take`, puts the
+call into it, and afterwards returns it with `put_back`. The pool grows whenever no thread is idle.
 
 A program without an event loop may still have a coroutine as its handler. `join_loop` then gives the consumer a loop
 on a further thread, until it calls `leave_loop`.

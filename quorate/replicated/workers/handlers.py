@@ -4,7 +4,7 @@ There are two kinds of handlers, which the consumer (consumers.py) calls in diff
 
 - `call` is for a function or a coroutine function. The consumer ends the claim afterwards, so the job may run twice.
 - `commit` is for a `@command`. Its commit also ends the claim, so it takes effect exactly once. The calls for several
-  items are *chained*, which lets them share one commit. `commit_mixed` does that for items of several instances.
+  items are chained, so that they share one commit. `commit_mixed` does that for items of several instances.
 
 Either way, the handler runs in the context from `job.new_context()`, where its commands take effect only while the job
 still has its claim. The `executor` runs it on a thread or on a loop, and returns a pair of its value and its error.
@@ -90,7 +90,6 @@ class JobHandler:
         return (self._instance_of(job.queue), job.item) if self._instance_of else (job.item,)
 
     def _command_for(self, job: ClaimedJob) -> tuple[BoundMethod[..., Any], tuple[Any, ...]]:
-        """The command that handles a job, and its arguments."""
         arguments = self._arguments(job)
         if self._class_command is not None:
             instance, item = arguments

@@ -1,11 +1,10 @@
 """`ClaimedJob`: an item of a queue, from when this process claims it until its claim ends.
 
-A *claim* is a lease on one item. claims.py makes a job for each item that the store hands out, and the consumer takes
-it through the states below.
+claims.py makes a job for each item that the store hands out, and the consumer takes it through the states below.
 
-The job is also the *fence* of its handler, which keeps the handler from writing without the claim. The context variable
-`FENCE` has the job while the handler runs, and each commit checks that the claim's key still exists. From its base
-class, the job also has `end`, which sets `is_over`. After that, the handler's calls raise LeaseLost at once.
+The job is also the fence of its handler (quorate/replicated/calls/fence.py). The context variable `FENCE` has the job
+while the handler runs, and each commit checks that the claim's key still exists. From its base class, the job also has
+`end`, which sets `is_over`. After that, the handler's calls raise LeaseLost at once.
 
 Three texts name a job:
 
@@ -16,12 +15,12 @@ Three texts name a job:
 A job has these states:
 
     claimed     The job has a slot, and no thread is working on it. Every job begins here, and a coroutine runs here.
-    alone       Like "claimed", but for a suspect whose turn has come.
+    alone       Like "claimed", but for a suspect that may run now.
     on_thread   A thread runs the handler, so the job cannot be interrupted.
     returned    The function has returned on its thread, so the job has succeeded.
     timed_out   The job has exceeded its time limit. What its handler does afterwards no longer counts.
-    parked      The job keeps its claim without a slot. It waits for room in the store, for an earlier attempt, for its
-                turn to run alone, or for the request that ends its claim.
+    parked      The job keeps its claim without a slot. It waits for room in the store, for an earlier attempt, for a
+                chance to run alone, or for the request that ends its claim.
 
 The events are:
 
@@ -34,7 +33,7 @@ The events are:
 
 So a function that succeeds goes through "claimed", "on_thread" and "returned". One that raises goes from "on_thread"
 back to "claimed". A suspect's job does so too, because "alone" matters only before the handler begins. There it tells
-the consumer that the item has already waited for its turn.
+the consumer that the item has already waited to run alone.
 
 A job can lose its claim in any state, so its flag `is_over` records that separately.
 """
@@ -119,7 +118,6 @@ class ClaimedJob(ClaimFence):
         self.item_name = ItemName.of_claim(claim)
         """The item's name has its `place` in the queue, its number of `failures`, and whether its last claim `is_lost`.
         """
-        # The tag is a digest of the `key=` with which the job was appended.
         tag = tag_in(claim) if TAG_START in claim else ""
         self.item_id = prefix + (tag or self.item_name.place)
         """Names the item in the same way at each attempt. All jobs that were appended with one key have the same id."""
@@ -181,7 +179,7 @@ class ClaimedJob(ClaimFence):
                 awaited = awaited.cr_await
         callers = []
         for caller, line in calls:
-            if caller.f_globals.get("__package__") == __package__:  # From here on, the frames are the consumer's.
+            if caller.f_globals.get("__package__") == __package__:  # From here on, the stack frames are the consumer's.
                 break
             callers.append(f"{caller.f_code.co_name} ({caller.f_code.co_filename}:{line})")
         return f"; it was in {', called by '.join(callers)}" if callers else ""
@@ -204,7 +202,7 @@ class ClaimedJob(ClaimFence):
 
 @contextmanager
 def outside_time_limit() -> Iterator[None]:
-    """In a handler, stop the clock of `time_limit_s` for the length of the block.
+    """In a handler, stop the clock of `time_limit_s` for the length of the `with` block.
 
     The backend for Django's tasks uses this while it waits for the cluster. The job's start moves along with its
     deadline, because other code takes their difference as the time limit.

@@ -2,7 +2,7 @@
 
 The chain is a mixed batch of its own (quorate/replicated/calls/mixed_batches.py), so it waits for no rival and no
 closed instance, and holds up none of the program's calls. It commits its jobs up to the first that has trouble, and
-perhaps none. The consumer gives the others back without a failure, and has the *culprits* run alone next, where their
+perhaps none. The consumer gives the others back without a failure, and has the `culprits` run alone next, where their
 errors are their own. Like any chain, it can commit only while all its jobs have their claims, so a job may be given
 back at any time.
 """

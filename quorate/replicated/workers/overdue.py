@@ -1,14 +1,14 @@
 """Bounds the load of handlers that run on beyond their time limit, since Python cannot end a function.
 
-Such a handler is *overdue*. Its attempt has failed, but its thread still works. It goes through two phases:
+The attempt of such an overdue handler has failed, but its thread still works. It goes through two phases:
 
 1. At first, it may only be slow, and more work would make things worse (`may_end`). So this process does not run its
-   item again, and if there are many such handlers, they take up the consumer's *slots*, of which it has `concurrency`.
-2. After HUNG_LIMITS times its time limit, it counts as *hung*. It then takes up no slot, and its item may run again.
+   item again, and if there are many such handlers, they take up the consumer's slots.
+2. After HUNG_LIMITS times its time limit, it counts as hung. It then takes up no slot, and its item may run again.
    COPIES_MAX and HUNG_MAX keep the hung threads from piling up.
 
-A job with a time limit is listed in the process's `timed_runs` for as long as its handler really runs. An earlier
-attempt at an item that is still listed there is a *copy* of the new attempt.
+A job with a time limit is listed in the process's `timed_runs` for as long as its handler really runs. `copies_of`
+looks there for the earlier attempts at an item.
 """
 
 import os
@@ -32,7 +32,7 @@ STILL_HUNG: Final = "TimeoutError: two earlier attempts still hang in this proce
 class TimedRuns:
     """The jobs with a time limit whose handlers are running in this process, even if that limit has passed.
 
-    A retry looks here for earlier attempts at its item. A handler is normally *at* its job's own item. But a command
+    A retry looks here for earlier attempts at its item. A handler is normally at its job's own item. But a command
     handles several items in one commit, under the first one's job, and moves from item to item.
     """
 

@@ -1,14 +1,13 @@
-"""Keeps a consumer's claims, which are its leases on items, from running out.
+"""Keeps a consumer's claims from running out.
 
-Several times in each TTL, a *round* renews the claims that are older than one interval between rounds. So a short job
+Several times in each TTL, a round renews the claims that are older than one interval between rounds. So a short job
 ends without a renewal. Normally the client's loop does that (`Renewer.run`). Otherwise a thread does, over a spare
-client:
+client that blocks and so needs no loop:
 
 - While the program blocks the loop, the `Watchdog` does it for all consumers of that client.
 - After the client was closed, `Renewer.run_after_close` does it for the functions that still run.
 
-A *spare client* is a second connection to the cluster, which blocks and so needs no loop. `Renewer.run` also logs the
-jobs that run for very long.
+`Renewer.run` also logs the jobs that run for very long.
 
 These fields of a job (jobs.py) say how far it has come:
 
@@ -20,8 +19,7 @@ These fields of a job (jobs.py) say how far it has come:
 
 A claim lasts for `job.ttl_s` from `job.renewed_at`. That is normally the consumer's `ttl_s`. But if this process has
 lost an item by standing still, as when a handler holds the GIL, the item's next attempt gets a longer TTL. Until that
-attempt begins, the TTL waits in `claims.longer_ttls_s`. Its key there is the item's `place` in the queue, which is the
-same for all attempts.
+attempt begins, the TTL waits in `claims.longer_ttls_s`.
 """
 
 import asyncio

@@ -2,8 +2,7 @@
 
 For a daily job at 03:00, a process that starts at noon goes through these steps:
 
-1. It sends the timetable's `fetch`, whose first row is the schedule's *record*, with the last due time that was dealt
-   with.
+1. It sends the timetable's `fetch`, whose first row is the schedule's state.
 2. It passes the answer to `plan`. That returns None, and sets `idle` to the seconds from noon to 03:00.
 3. It waits until `idle.stop`, and fetches again. Now `plan` returns a commit that appends the item.
 4. It sends the commit, which fails if another process was first. Either way, it begins again with step 1.
@@ -148,8 +147,8 @@ class ClusterSchedule:
     async def _recall(self) -> None:
         """Find out from the history whether another process has already dealt with this due time.
 
-        This is for a record that has vanished. Another process may have appended the item a moment ago, and that job
-        may have deleted the instance, with the record. Without the record's last value, we would append the item again.
+        This is for a state that has vanished. Another process may have appended the item a moment ago, and that job may
+        have deleted the instance, with the state. Without the state's last value, we would append the item again.
         """
         for key in self._timetable.state_keys:
             answer = await self._client.read(ForStore(encode(Watch(key, is_prefix=False, after=self._revision))))
@@ -158,7 +157,7 @@ class ClusterSchedule:
                     self._timetable.recall(change.value)
 
     async def _catch_up(self) -> None:
-        """Commit until the schedule's records are up to date, whether this process or another one wins."""
+        """Commit until the schedule's keys are up to date, whether this process or another one wins."""
         client, timetable = self._client, self._timetable
         self._is_idle.clear()
         try:
@@ -166,7 +165,7 @@ class ClusterSchedule:
                 fetched = decoded(await client.read(ForStore(encode(timetable.fetch))), Fetched)
                 if self._revision and timetable.lacks_state(fetched):
                     await self._recall()
-                # Read the time after the fetch, or a newer record would look as if the clock had been set back.
+                # Read the time after the fetch, or a newer state would look as if the clock had been set back.
                 now_s = int(await self._clock.read())
                 commit = self._siblings.plan(timetable, fetched, now_s)
                 if commit is None:

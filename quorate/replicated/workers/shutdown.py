@@ -11,9 +11,8 @@
    possible with `hosted()`, whose server may end with its client, nor with a store in memory, so there the item goes
    back too.
 
-To *cut* a job is to end it before it has finished. Normally that costs its item nothing. But a web server *recycles*
-its workers regularly, so a job that takes longer than a worker lives would begin again for ever. There, a cut counts as
-a failed attempt.
+Normally it costs an item nothing if its job is cut off. But a web server recycles its workers regularly, so a job that
+takes longer than a worker lives would begin again for ever. There, a cut counts as a failed attempt.
 """
 
 import asyncio
@@ -67,7 +66,7 @@ class Shutdown:
             for them, and takes those back by their tokens alone.
         """
         stop, claims = self._stop, self._claims
-        # Step 1. A parked job has a claim, but is not running.
+        # Step 1. A parked job is not running.
         idle = [*taking, *(job.token for job in claims.jobs() if job.state == "parked")]
         await claims.give_back(idle, self._request_s())
         # Step 2. The time left can shrink meanwhile, so it is asked again after each short wait.
@@ -138,7 +137,6 @@ class Shutdown:
             job.cancel()
 
     async def _give_back_all_but(self, running_on: list[ClaimedJob]) -> None:
-        """Cancel the consumer's tasks, and end all its claims except those of these jobs."""
         for task in (*self._slots, *self._chores):
             task.cancel()
         if self._claims.client.is_open:

@@ -1,8 +1,8 @@
 """`singleton`, which runs a function in one process of all, and in another when that one dies.
 
-The program's function is the *work*. In each process, the task `_contend` on the client's loop waits for a lock. Each
-time it gets the lock, it starts a `_WorkThread`, which calls the work. Even a coroutine gets such a thread, which then
-waits for it. Meanwhile the task keeps the lock, and waits in `_supervise` for one of these:
+In each process, the task `_contend` on the client's loop waits for a lock. Each time it gets the lock, it starts a
+`_WorkThread`, which calls the work. Even a coroutine gets such a thread, which then waits for it. Meanwhile the task
+keeps the lock, and waits in `_supervise` for one of these:
 
 - The work raises. The task releases the lock, and queues for it again.
 - The lock is lost, which cancels the body of its `async with`. The task waits for the work to end, and queues again.
@@ -58,7 +58,7 @@ class singleton(BackgroundTask):  # noqa: N801 - it is used like a function, as 
             await serve()
 
     The processes compete for the lock called `name`, and the process that holds the lock runs the work. Entering the
-    block does not wait for the lock. With a `SyncClient`, you can also use a plain `with`, or call `start`.
+    `with` block does not wait for the lock. With a `SyncClient`, you can also use a plain `with`, or call `start`.
 
     work: A function or a coroutine function. If it raises an exception, the exception is logged and the work starts
         again, in this process or in another. If it returns, this process keeps the lock, so no other process starts the
@@ -169,8 +169,8 @@ class singleton(BackgroundTask):  # noqa: N801 - it is used like a function, as 
                 # A new cluster that is still forming is no reason for a warning.
                 if not awaits_founders(client, error) and client.is_open:
                     _log.warning("singleton %r does not hold its lock, and will try again: %s", self._name, error)
-            # If the lock was lost just as the singleton stopped, the block has raised LeaseLost, and not the stop's
-            # CancelledError. The stop must still end this loop.
+            # If the lock was lost just as the singleton stopped, the `with` block has raised LeaseLost, and not the
+            # stop's CancelledError. The stop must still end this loop.
             if task.cancelling():
                 return
             if run is not None:

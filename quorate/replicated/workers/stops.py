@@ -4,9 +4,9 @@ A consumer stops when one of these sets its event `asked`:
 
 - the program, when it leaves the `with` block or calls `stop`
 - the close of its client, the interpreter's exit, or a SIGTERM that has no handler (stop_hooks.py)
-- the command `quorate run`, or `run` for short. When that is told to stop, it announces a *grace period*, after which
-  it kills the process. There is no hook for this. `until_stop` polls for the announcement, and sets the event shortly
-  before the kill. But if any consumer stops during the grace period, all others stop with it (`_check_grace`).
+- `run`, which announces its grace period. There is no hook for this. `until_stop` polls for the announcement, and sets
+  the event shortly before the kill. But if any consumer stops during the grace period, all others stop with it
+  (`_check_grace`).
 
 The consumer waits for that event in `until_asked`, and then for its jobs, for as long as `left_s` allows. The program's
 `stop` waits for the future `released`. Normally that is done when the consumer's task has `ended`. But a plain function
@@ -33,10 +33,10 @@ from transport.system.grace import grace_left_s
 STOP_S: Final = 8.0
 """How long jobs go on if no grace period is known. It is below the 10 s after which `docker stop` kills."""
 RECYCLED_S: Final = 2.0
-"""How long jobs go on in a worker that its web server *recycles*, because it has served its limit of requests. It is
+"""How long jobs go on in a worker that its web server recycles, because it has served its limit of requests. It is
 short, because the next worker starts only afterwards."""
 _RESERVE_S: Final = 2.0
-"""Jobs end so long before the kill, but this *reserve* is at most a third of the remaining time. Its first half is for
+"""Jobs end so long before the kill, but this reserve is at most a third of the remaining time. Its first half is for
 giving items back, and its second half is for the program to end."""
 _IN_A_ROW_S: Final = 0.25
 """A program stops nested consumers one after another, and their times must not add up. So a stop that begins this soon

@@ -1,13 +1,13 @@
 """Finds out which item has killed its process, without dead-lettering the items that only ran beside it.
 
 Suppose that a process dies with ten jobs, because one of them has used up its memory. All ten claims run out, so all
-ten items are *lost*, and nothing says which one is to blame. With `attempts=3`, the guilty item goes through this:
+ten items are lost, and nothing says which one is to blame. With `attempts=3`, the guilty item goes through this:
 
 1. A consumer claims it again. Its first loss counts as a plain failure, as it does for the other nine.
-2. Its second attempt kills a process too. It is now a *suspect*, and so are the items that were lost with it again.
-   The next consumer parks each suspect, which keeps its claim, until `JobQuarantine` gives it a turn to run alone.
-3. The innocent suspects succeed in their turns. The guilty one has its last attempt, so the consumer first puts a key
-   into the store, the item's *poison flag*. The flag is removed before the claim ends, but the process dies first.
+2. Its second attempt kills a process too. It is now a suspect, and so are the items that were lost with it again. The
+   next consumer parks each suspect until `JobQuarantine` lets it run alone.
+3. The innocent suspects then succeed. The guilty one has its last attempt, so the consumer first puts a key into the
+   store, the item's *poison flag*. The flag is removed before the claim ends, but the process dies first.
 4. The next consumer finds the flag, which proves that the item was alone when it was lost. It dead-letters the item.
 
 The consumer (consumers.py) provides the slot in which a suspect runs, and claims.py makes the requests for the flag.
@@ -83,8 +83,8 @@ class LostItems:
     async def retake(self, suspect: ClaimedJob, among: int) -> ClaimedJob | None:
         """Count a suspect's loss by ending its claim, and claim the same item again, in one request.
 
-        The loss is counted only when the suspect's turn has come, because a death of the process while it waits must
-        cost it nothing.
+        The loss is counted only when the suspect may run, because a death of the process while it waits must cost it
+        nothing.
 
         among: How many items to claim. A claim cannot name its item, but the item keeps its place in the queue, so it
             is almost surely among the first few. The others go back. The result is None if it was not among them.
@@ -110,7 +110,7 @@ class JobQuarantine:
         self.consumers: set[Claims] = set()
         """The claims of each running consumer, which show what other jobs there are."""
         self._line: list[ClaimedJob] = []
-        """The suspects that wait for their turn or have it, in order."""
+        """The suspects that wait to run alone or are doing so, in order."""
         self._closed_until = -inf
         """Until when consumers take no new items, so that the first suspect can be alone."""
 
@@ -120,7 +120,7 @@ class JobQuarantine:
 
     @asynccontextmanager
     async def alone(self, job: ClaimedJob) -> AsyncIterator[None]:
-        """Wait until the suspect is first in line and no other job runs, and keep others out during the block.
+        """Wait until the suspect is first in line and no other job runs, and keep others out during the `with` block.
 
         Every wait has a bound, because jobs may hang or wait for each other.
         """
@@ -141,7 +141,7 @@ class JobQuarantine:
 
     def _is_first(self, job: ClaimedJob) -> bool:
         """Whether no suspect is ahead of this one in the line, except for those that hang."""
-        # `began_at` is infinite until a suspect's turn begins, so one that still waits never counts as hung.
+        # `began_at` is infinite until a suspect begins to run, so one that still waits never counts as hung.
         not_hung = (suspect for suspect in self._line.copy() if monotonic() < suspect.began_at + _HUNG_AFTER_S)
         return next(not_hung) is job
 

@@ -1,32 +1,31 @@
-"""When a schedule appends. This is a pure core, which turns the stored records and the time into a commit.
+"""When a schedule appends. This is a pure core, which turns the stored states and the time into a commit.
 
-Each schedule has a *record*, with its last due time, or else its first start, in seconds since 1970. Each item also has
-a *last run* (`LastRun`), whichever schedule has appended it. Their keys are:
+Each schedule has a state, which is its last due time, or else its first start, in seconds since 1970. Each item also
+has a `LastRun`, whichever schedule has appended it. Their keys are:
 
-    replicated/NAME/INSTANCE/~schedule/QUEUE/DIGEST         the record, by the item with its `cron` and `tz`
+    replicated/NAME/INSTANCE/~schedule/QUEUE/DIGEST         the state, by the item with its `cron` and `tz`
     replicated/NAME/INSTANCE/~schedule/QUEUE/DIGEST.last    the last run, by the item alone
 
-Take a daily job at 03:00, whose record has yesterday's 03:00. From 03:00 today, `Timetable.plan` returns a commit that
-appends the item, and sets the record to today's 03:00. That commit is valid only if both keys are unchanged, so only
+Take a daily job at 03:00, whose state has yesterday's 03:00. From 03:00 today, `Timetable.plan` returns a commit that
+appends the item, and sets the state to today's 03:00. That commit is valid only if both keys are unchanged, so only
 one process succeeds.
 
 Two processes can disagree on when an item is due: a release has moved the job, or the hosts have different rules for a
-time zone. They would then both append in one *period*, which is the time from one due time to the next. So a schedule
-skips a due time that belongs to the period of the item's last run.
+time zone. They would then both append in one period between two due times. So a schedule skips a due time that belongs
+to the period of the item's last run.
 
 For example, a release moves the daily job from 03:00 to 04:00, and is deployed at 03:30. The last run says that the
 item was appended at 03:00, and that the next run was planned for 03:00 tomorrow. The new schedule's nearest time to
 that is 04:00 tomorrow, so it skips 04:00 today.
 
-*Siblings* do not hold each other back in this way. They are the schedules of one item that a process runs together,
-such as one for weekdays and one for weekends.
+Siblings (schedule_loops.py) do not hold each other back in this way.
 
 A release that brings a new schedule, or a rollback that brings an old one back, appends nothing for the times before
 its start. But if the last run's planned next run has not happened, there was an outage, and that run is made up.
 
-If a schedule has a name, that takes the item's place in all of this. With a *former item*, the schedule also keeps
-copies of both keys where a release without the name expects them. It goes by the later copy, and each commit checks and
-writes all four keys. So it can run beside both the release before it and the release that drops the former item.
+If a schedule has a name, that stands for the item in all of this. With a `former_item`, the schedule also keeps copies
+of both keys where a release without the name expects them. It goes by the later copy, and each commit checks and writes
+all four keys. So it can run beside both the release before it and the release that drops the former item.
 """
 
 from collections.abc import Collection, Sequence
@@ -48,7 +47,7 @@ from storage.kv.messages.layout import SCHEDULES
 from transport.util.decoding import UNDECODABLE
 
 SET_BACK_S: Final = 60
-"""A record that is further ahead of the cluster's time comes from a wrong clock, and is ignored.
+"""A state that is further ahead of the cluster's time comes from a wrong clock, and is ignored.
 
 Waiting for it could take years.
 """
@@ -77,7 +76,7 @@ class LastRun(msgspec.Struct, frozen=True):
     """The other schedules of the item in the same process, by their `Cron.text`."""
 
     def planned(self, cron: Cron) -> int:
-        """The due time of `cron` that takes the place of `next_s`: the nearest one, but always one after this run.
+        """The due time of `cron` that replaces `next_s`: the nearest one, but always one after this run.
 
         That is Tuesday 04:00 if the job has moved to 04:00, and Monday 23:00 if it has moved to 23:00.
         """
@@ -101,7 +100,7 @@ class LastRun(msgspec.Struct, frozen=True):
         return any(distance_s(sibling) < own_s for sibling in siblings if sibling.text not in self.siblings)
 
     def has_superseded(self, cron: Cron, recorded_s: int) -> bool:
-        """Whether another schedule has made this run, later than the time `recorded_s` in the record of `cron`.
+        """Whether another schedule has made this run, later than the time `recorded_s` in the state of `cron`.
 
         That is so if the job ran at 04:00 until Sunday, and a rollback brings that schedule back after Monday's run.
         """
@@ -130,8 +129,8 @@ class Timetable:
     """One process's view of a schedule.
 
     queue: the prefix of the ready items.
-    max_late_s: a due time that is further back is skipped. A deploy may change it and keep the record.
-    tag: the digest of the *job key*, which a program gives as `schedule(key=...)`, or "". A deploy may change it too.
+    max_late_s: a due time that is further back is skipped. A deploy may change it and keep the state.
+    tag: the digest of the schedule's `key=`, or "". A deploy may change it too.
     name: the schedule's name, or "".
     """
 
@@ -169,10 +168,10 @@ class Timetable:
         """The seconds from the latest `plan` to the next due time, or no seconds if that `plan` needed a commit."""
         self._seen_s: int | None = None
         """The time up to which this process has seen everything dealt with. It is None until the first `plan`, and that
-        sets it to the schedule's start. It stands in for a record that was deleted, or that a full store has refused.
+        sets it to the schedule's start. It stands in for a state that was deleted, or that a full store has refused.
         """
         self._outdated_s: int | None = None
-        """After a rollback, the time that the record had at the start. It is ignored until a commit has replaced it."""
+        """After a rollback, the time that the state had at the start. It is ignored until a commit has replaced it."""
         self.skipped = ""
         """Which due time the latest planned commit skips, and why; "" if it skips none."""
         self.failure: ItemFailure | None = None
@@ -180,11 +179,11 @@ class Timetable:
         self._retry_s = 0
 
     def lacks_state(self, fetched: Fetched) -> bool:
-        """Whether the answer to `fetch` has no record."""
+        """Whether the answer to `fetch` has no state."""
         return all(value is None for value, _ in fetched.rows[: len(self.state_keys)])
 
     def recall(self, state: bytes | None) -> None:
-        """Take note of a record that was written since the last `plan`, and has been deleted with its instance.
+        """Take note of a state that was written since the last `plan`, and has been deleted with its instance.
 
         Its time is then not due again.
         """
@@ -192,14 +191,14 @@ class Timetable:
             self._seen_s = max(self._seen_s or 0, int(state))
 
     def plan(self, fetched: Fetched, now_s: int, siblings: Collection[Cron] = ()) -> Commit | None:
-        """The commit to try before the next call; None once the records are up to date, which also sets `idle`.
+        """The commit to try before the next call; None once the states are up to date, which also sets `idle`.
 
         Only the latest due time counts, however many have passed. The commit depends on that time:
 
-        - It is due as usual. The commit writes the record and the last run, and appends the item.
+        - It is due as usual. The commit writes the state and the last run, and appends the item.
         - It is more than `max_late_s` ago. The commit writes both keys, but appends nothing.
-        - It is in the period of the item's last run. The commit writes only the record.
-        - There is none, but the record is missing or outdated. The commit writes only the record.
+        - It is in the period of the item's last run. The commit writes only the state.
+        - There is none, but the state is missing or outdated. The commit writes only the state.
 
         If the schedule's function fails, there is no commit, so that the time stays due for every process.
 
@@ -281,16 +280,15 @@ class Timetable:
         return commit
 
     def _is_rolled_back(self, recorded_s: int | None, last_run: LastRun | None, now_s: int) -> bool:
-        """Whether the record is old only because another schedule has run the item meanwhile, and has missed no run.
+        """Whether the state is old only because another schedule has run the item meanwhile, and has missed no run.
 
-        The schedule then begins at its start. After a missed run, it needs its old record to make that run up.
+        The schedule then begins at its start. After a missed run, it needs its old state to make that run up.
         """
         if recorded_s is None or last_run is None:
             return False
         return last_run.has_superseded(self.cron, recorded_s) and now_s < last_run.next_s
 
     def _start_without_state(self, last_run: LastRun | None, seen_s: int, now_s: int) -> int:
-        """The time after which a schedule without a record is due."""
         if last_run and last_run.next_s <= now_s:
             # A new schedule makes up what the old one has missed, so it begins just before the time that replaces it.
             return min(seen_s, last_run.planned(self.cron) - 1)
@@ -329,7 +327,7 @@ def _former_identity(codec: ValueCodec, item: object) -> bytes:
 
 
 def _latest_state(copies: Sequence[bytes | None], now_s: int) -> bytes | None:
-    """The copy of a record with the latest time. One that is damaged or wrongly dated only beats a missing one."""
+    """The copy of a state with the latest time. One that is damaged or wrongly dated only beats a missing one."""
     return max(copies, key=lambda state: (_time_in(state, now_s) or 0, state is not None))
 
 
@@ -344,7 +342,7 @@ def _latest_run(copies: Sequence[bytes | None], now_s: int) -> bytes | None:
 
 
 def _time_in(state: bytes | None, now_s: int) -> int | None:
-    """The time in a record, or None if the record is missing, is damaged, or was dated by a wrong clock."""
+    """The time in a state, or None if the state is missing, is damaged, or was dated by a wrong clock."""
     if state and state.isdigit() and int(state) <= now_s + SET_BACK_S:
         return int(state)
     return None

@@ -8,9 +8,7 @@ no `zip`. `decoded_part` walks the decoded `User` beside two forms of its JSON: 
     User("Ann", home)      {}                   {"home": the part below}
     Address("Rome")        {"zip": "00100"}     {}
 
-A *tree* is parsed JSON, and a *place* is a name or an index in it. `children(value, tree)` gives the object that was
-written to each place (quorate/replicated/encoding/json_trees.py). A `TypedDict` drops unknown keys too, so a dict
-counts as a record here.
+A `TypedDict` drops unknown keys too, so a dict counts as a record here.
 """
 
 from collections import ChainMap, defaultdict
@@ -36,7 +34,7 @@ from quorate.replicated.encoding.values import to_json
 
 @dataclass(slots=True, eq=False)
 class DecodedPart:
-    """A record or a collection as it was read. We call this a *part*, and the program's own `value` an *object*."""
+    """A record or a collection as it was read. `value` is the program's own object."""
 
     value: Any
     known: Any
@@ -46,7 +44,7 @@ class DecodedPart:
     fields: dict[Any, Any] = field(default_factory=dict)
     """The unknown fields by name, or by position in a record that is stored as an array."""
     inner: dict[Any, DecodedPart] = field(default_factory=dict)
-    """The parts of the records and collections in it, by their places in its JSON."""
+    """The parts of the records and collections in it, by their steps in its JSON."""
     held: dict[Any, Any] = field(default_factory=dict)
     """The objects in a record's fields when it was read, by their names. A copy of the record shares them."""
     is_opaque: bool = False
@@ -70,7 +68,7 @@ class DecodedPart:
         return {name: item for name, item in fields.items() if str(name) not in self.removed}
 
     def for_heir(self) -> DecodedPart:
-        """A copy of the part without the removed fields, for an *heir*, which is a new record that inherits from it."""
+        """A copy of the part without the removed fields, for a new record that inherits from it."""
         fields = {name: item for name, item in self.fields.items() if str(name) not in self.removed}
         if fields and isinstance(self.stored, list):
             # In an array, a removed field becomes null, because the items after it must keep their positions.
@@ -85,7 +83,7 @@ def decoded_part(value: Any, known: Any, stored: Any) -> DecodedPart:
     if type(known) is not type(stored) or not isinstance(known, dict | list):
         return part  # The value is written as a scalar, or in another form than it was stored in.
     objects = children(value, known)
-    # This has the stored tree for each place of `known`. A collection's items may be stored in another order.
+    # This has the stored tree for each step of `known`. A collection's items may be stored in another order.
     sources: Any = stored
     if objects is not None and isinstance(known, list) and not is_record(value):
         sources = item_sources(value, objects, known, stored)
@@ -136,22 +134,19 @@ def item_sources(value: Any, items: dict[Any, Any], known: list[Any], stored: li
         known    [{"name":"aa"}, {"name":"bb"}]                         what this release writes for the decoded list
         result   [{"name":"aa","serial":1}, {"name":"bb","serial":2}]   `stored` in the order of `known`
 
-    So we decode each stored *tree*, which is parsed JSON, on its own, and match it with the item that has the same
-    class and content. `item_sources` first checks whether all items are still in place, and searches only if they are
-    not.
+    So we decode each stored tree on its own, and match it with the item that has the same class and content.
 
     The result has one tree for each item of `known`, in that order.
 
     items: the `children` of the collection, which are its objects in the order of `known`.
     """
     if known == stored or not any(isinstance(item, dict | list) for item in known):
-        return known  # No item has unknown fields.
+        return known
     is_set = isinstance(value, set | frozenset)
     may_be_in_order = len(known) == len(stored) and (not is_set or len(known) == 1)
     if may_be_in_order and len(known) == 1:
         return stored  # A single item can only have come from the single stored tree.
-    # An item's *content* is its class and its JSON. A stored tree's *reading* is the set of those contents that it
-    # gives when it is decoded alone.
+    # `readings` has, for each stored tree, those of the `contents` that it gives when it is decoded alone.
     contents = [(type(item), to_json(tree)) for item, tree in zip(items.values(), known, strict=True)]
     kinds, distinct_contents = {kind for kind, _ in contents}, set(contents)
     # A reading is empty if the tree gives none of the items when it is decoded alone. That happens if its class is
@@ -189,7 +184,7 @@ def _search_sources(
 
 
 def _agree(stored: Any, known: Any) -> bool:
-    """Whether two trees are the same in the places that both have.
+    """Whether two trees are the same in the parts that both have.
 
     An array may stand for a set, so it is also enough if each known item agrees with some stored item.
     """

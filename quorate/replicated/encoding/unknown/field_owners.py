@@ -1,28 +1,22 @@
 """`OwnerSearch`: decides which of the records that a command writes gets which unknown fields.
 
-An *unknown field* is one that the store has for a record, but that this release does not declare. Suppose that the
-record in `users[1]` was read with an unknown `phone`:
+Suppose that the record in `users[1]` was read with an unknown `phone`:
 
     the command                                  the phone
     users[1].age = 3                             stays, because a record that was read keeps its own fields.
     users[2] = users.pop(1)                      moves to row 2 with its record.
-    users[1] = replace(users[1], age=3)          stays, because the new record *inherits* it.
+    users[1] = replace(users[1], age=3)          stays, because the new record inherits it.
     users[2] = replace(users.pop(1), age=3)      would be lost, so the command is refused.
 
-A new record inherits from the record whose place it takes, provided that no row holds that one any more, or that the
-new one was clearly made from it (`is_made_from`). It does not inherit a *removed* field, which an earlier release of
-the class had: a program that erases a person with a blank record must not keep that person's old phone number. If we
-cannot tell whose fields are whose, we refuse the command, because a wrong guess would give one person's data to
-another.
+A new record inherits from the record that it replaces, provided that no row holds that one any more, or that the new
+one was clearly made from it (`is_made_from`). It does not inherit a field that only an earlier release of the class
+had: a program that erases a person with a blank record must not keep that person's old phone number. If we cannot tell
+whose fields are whose, we refuse the command, because a wrong guess would give one person's data to another.
 
 1. `plan` walks each written row beside its `DecodedPart`, which says how the row was read (decoded_parts.py), and
    returns an `Addition` for each record that gets fields. In a list, item_pairing.py finds which item was replaced.
 2. `refuse_stray_copies` and `refuse_moved_equals` then check that no new record is a copy of one whose fields would be
    lost.
-
-A *tree* is parsed JSON, a *place* is a name or an index in it, and `children(value, tree)` gives the object that was
-written to each place. A dict counts as a record, because it may be a `TypedDict`. A part is *opaque* if a
-serializer has changed its form, so that we cannot tell which of its records has which unknown fields.
 """
 
 from collections import defaultdict
@@ -89,9 +83,6 @@ class Addition:
 class OwnerSearch:
     """Finds the owners of unknown fields in the rows that a command writes.
 
-    An object is *alive* if some row holds it after the command, and *gone* if none does. An *orphan* is a gone record
-    whose unknown fields no other record has inherited.
-
     parts: the part of each object in a row with unknown fields, by the object's id.
     in_opaque: the ids of the records whose unknown fields we could not find, and that cannot be written on their own.
     were_read: the ids of all objects that were read.
@@ -115,8 +106,8 @@ class OwnerSearch:
         """The tree of a row's new JSON, and the unknown fields to add to the records in that tree."""
         tree, additions = parse(write.raw), list[Addition]()
         before = write.before
-        # After `users[1] = users.pop(2)` and then `users[1] = replace(users[1], age=3)`, the new record has taken the
-        # place of the record from row 2, and must inherit from that one. So the last such value that was read counts.
+        # After `users[1] = users.pop(2)` and then `users[1] = replace(users[1], age=3)`, the new record has replaced
+        # the record from row 2, and must inherit from that one. So the last such value that was read counts.
         for value in map(unwrapped, write.displaced):
             if id(value) in self._were_read:
                 before = self._parts.get(id(value))
@@ -129,7 +120,7 @@ class OwnerSearch:
     def _visit(
         self, write: RowWrite, value: Any, tree: Any, before: DecodedPart | None, additions: list[Addition]
     ) -> None:
-        """Collect the additions for a value and all that it holds. before: the part that was read at this place."""
+        """Collect the additions for a value and all that it holds. before: the part that was read here."""
         value = unwrapped(value)
         # First we find the value's part. An opaque one can only be written back whole.
         part = self._part_for(value, before)
@@ -142,7 +133,7 @@ class OwnerSearch:
         inner = children(value, tree) if isinstance(tree, dict | list) else None
         if inner is None:
             # The value is written as a scalar, or a serializer has changed its form, as from a record to an array. So
-            # none of its objects has a place for unknown fields.
+            # none of its objects has room for unknown fields.
             self._refuse_hidden(value, placed=())
             return
         # Then a record gets the unknown fields of that part. Only an heir does without the removed ones.
@@ -151,7 +142,7 @@ class OwnerSearch:
             if part is not None and part.fields:
                 is_heir = part.value is not value and bool(part.removed)
                 additions.append(Addition(part.for_heir() if is_heir else part, value, tree))
-        # Then we visit what the value holds. `earlier` has the part that was read at each place inside the value, from
+        # Then we visit what the value holds. `earlier` has the part that was read at each step inside the value, from
         # which a new item may inherit.
         earlier = {} if part is None else part.inner
         if part is not None and part.has_unknown and isinstance(tree, list) and not is_record(value):
@@ -160,13 +151,13 @@ class OwnerSearch:
             if type(item) not in SCALARS or isinstance(tree[step], dict | list):
                 self._visit(write, item, tree[step], earlier.get(step), additions)
         visited = [*inner.values(), *self._visit_omitted(write, value, tree, earlier, additions)]
-        # `children` gives None for a single place that a serializer has made up, such as a computed field.
+        # `children` gives None for a single step that a serializer has made up, such as a computed field.
         has_made_up_items = any(item is None and tree[step] is not None for step, item in inner.items())
         if has_made_up_items:
             self._check_made_up_items(value, visited, part)
 
     def _part_for(self, value: Any, before: DecodedPart | None) -> DecodedPart | None:
-        """An object's own part, or else the one that it inherits, or None. before: the part that was at its place."""
+        """An object's own part, or else the one that it inherits, or None. before: the part that it replaces."""
         if id(value) in self._in_opaque:
             raise AmbiguousOwnerError(why_opaque(value))
         # Python has only one empty tuple, so its id does not show that it is the one that was read.
@@ -176,8 +167,8 @@ class OwnerSearch:
                 return self._parts[id(value)]
             if id(value) in self._were_read:
                 return None  # It was read from a row without unknown fields.
-        # The method has made this object. A new collection takes the place of the old one, so that its items can
-        # inherit. A new record inherits only from a record of its own class.
+        # The method has made this object. A new collection replaces the old one, so that its items can inherit. A new
+        # record inherits only from a record of its own class.
         if before is None or not (is_record(value) or is_record(before.value)):
             return before
         if type(value) is not type(before.value) and not (isinstance(value, dict) and isinstance(before.value, dict)):
@@ -218,7 +209,7 @@ class OwnerSearch:
     ) -> list[Any]:
         """Visit the records that a record's JSON leaves out because they equal a default, and return them.
 
-        If such a record has unknown fields, it is added to `tree` after all, so that those have a place.
+        If such a record has unknown fields, it is added to `tree` after all, so that those can be written.
         """
         left_out = omitted(value, tree) if isinstance(tree, dict) else {}
         for name, (item, inner) in left_out.items():
@@ -229,20 +220,20 @@ class OwnerSearch:
         return [item for item, _ in left_out.values()]
 
     def _check_made_up_items(self, value: Any, visited: list[Any], part: DecodedPart | None) -> None:
-        """Refuse a value if a record with unknown fields may be hidden in a place that its serializer has made up.
+        """Refuse a value if a record with unknown fields may be hidden at a step that its serializer has made up.
 
-        visited: the objects at the value's other places. part: the value's own part, if it has one.
+        visited: the objects at the value's other steps. part: the value's own part, if it has one.
         """
         if part is not None and any(inner.is_opaque for inner in part.inner.values()):
             return  # They are kept with the opaque part.
         placed = {id(item) for child in visited for item in objects_in(child)}
-        placed.add(id(value))  # The value has been visited too, so its own unknown fields have a place.
+        placed.add(id(value))  # The value has been visited too, so its own unknown fields get written.
         self._refuse_hidden(value, placed)
 
     def _refuse_hidden(self, value: Any, placed: Collection[int]) -> None:
-        """Refuse a value if an object in it has unknown fields, but no place in the JSON.
+        """Refuse a value if an object in it has unknown fields, but does not appear in the JSON.
 
-        placed: the ids of the objects that do have a place.
+        placed: the ids of the objects that do appear.
         """
         for item in objects_in(value):
             if id(item) in placed:
@@ -275,7 +266,7 @@ class OwnerSearch:
             return
         for write, record, inherited in self._new:
             if inherited is not None and is_made_from(record, inherited):
-                continue  # It is a copy of the record whose place it has taken, so it has the right fields.
+                continue  # It is a copy of the record that it has replaced, so it has the right fields.
             for name, item in members(record).items():
                 for part in gone_by_member.get((type(record), name, id(item)), ()):
                     if self._is_stray_copy(write, record, inherited, part):
@@ -286,7 +277,7 @@ class OwnerSearch:
     def _is_stray_copy(self, write: RowWrite, record: Any, inherited: DecodedPart | None, gone: DecodedPart) -> bool:
         """Whether a new record may be a copy of the record `gone`, without getting its unknown fields.
 
-        inherited: The part from which the new record inherits by its place, if any.
+        inherited: The part from which the new record inherits by its position, if any.
         """
         if inherited is not None:
             # The record would get the fields of another record, instead of those of its original.
@@ -299,7 +290,7 @@ class OwnerSearch:
     def refuse_moved_equals(self) -> None:
         """Raise TypeError if a new record that inherits nothing equals an orphan in the same row.
 
-        It is then probably that record at another place, as after the row has been to a browser and back, and its
+        It is then probably that record at another position, as after the row has been to a browser and back, and its
         unknown fields would be lost.
         """
         # For each row's key, this has the row's orphans by their class and their JSON.
@@ -316,7 +307,6 @@ class OwnerSearch:
                 raise refusal(write, f"{why}; {ADVICE_FOR_WHOLE_ROWS}")
 
     def _orphans(self, part: DecodedPart) -> Iterator[DecodedPart]:
-        """The orphans in a part, at any depth."""
         if part.heritable_fields() and part not in self._written_parts and id(part.value) not in self._alive:
             yield part
         for inner in part.inner.values():

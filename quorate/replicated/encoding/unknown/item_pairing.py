@@ -15,9 +15,7 @@ does not tell which one that is, because the method may have inserted, removed o
 
 `pair_items` first trusts the positions if it can, then pairs the equal items, and then pairs the rest by likeness.
 
-A `DecodedPart` stands for an old item, with its object (`value`), its JSON as this release writes it (`known`) and as
-the store has it (`stored`). A *tree* is parsed JSON, and a *place* is an index in it. An old item is *gone* if no row
-holds it any more, and an *orphan* is a gone record with unknown fields.
+A `DecodedPart` stands for an old item.
 """
 
 from collections import defaultdict
@@ -38,14 +36,14 @@ from quorate.replicated.encoding.values import SCALARS
 def pair_items(
     value: Any, items: dict[Any, Any], tree: list[Any], part: DecodedPart, were_read: set[int], alive: set[int]
 ) -> dict[Any, DecodedPart]:
-    """Return the old item from which each new item of a list, tuple or set inherits, by the new item's place.
+    """Return the old item from which each new item of a list, tuple or set inherits, by the new item's position.
 
-    items, tree: the collection's present objects by their places, and its new JSON. part: how it was read.
+    items, tree: the collection's present objects by their positions, and its new JSON. part: how it was read.
     were_read, alive: the ids of all objects that were read, and of all that some row holds after the command.
     """
     items = {position: unwrapped(item) for position, item in items.items()}
     present = {id(item) for item in items.values()}
-    # The old items in `left` have left this collection. They may still be alive in another place.
+    # The old items in `left` have left this collection. They may still be alive elsewhere.
     left = {position: inner for position, inner in part.inner.items() if id(inner.value) not in present}
     had_unknown_keys = any(map(_has_unknown_keys, left.values()))
     new = [
@@ -55,7 +53,7 @@ def pair_items(
     ]
     if not new or not any(inner.has_unknown for inner in left.values()):
         return {}  # There is no heir, or nothing to inherit.
-    # The collection keeps its places if it has an order and its old length, and each remaining item is where it was.
+    # The collection keeps its positions if it has an order and its old length, and each remaining item is where it was.
     keeps_positions = (
         not isinstance(value, set | frozenset)
         and len(tree) == len(part.known)
@@ -86,11 +84,11 @@ def pair_items(
 def _pair_equal(
     new: dict[Any, tuple[Any, Any]], gone: dict[Any, DecodedPart], keeps_positions: bool
 ) -> dict[Any, DecodedPart]:
-    """Pair new items with the equal ones that are gone, as after a deep copy. Returns the old part for each place.
+    """Pair new items with the equal ones that are gone, as after a deep copy. Returns the old part for each position.
 
-    new: the object and the tree of each new item, by its place.
+    new: the object and the tree of each new item, by its position.
     """
-    # Group the old parts and the new places by class and content, so that each group has items that look alike.
+    # Group the old parts and the new positions by class and content, so that each group has items that look alike.
     old: dict[tuple[type, bytes], list[DecodedPart]] = defaultdict(list)
     for part in gone.values():
         old[type(part.value), content_of(part.value, part.known)].append(part)

@@ -5,8 +5,6 @@ field_owners.py has decided which record gets which fields, and gives an `Additi
 
 But a field that this release does not write may still change what it reads, for example through a validator. The
 command is then refused, because only the class's `dropped=` may remove a stored field.
-
-A *tree* is parsed JSON. *Gaps* are the fields that a record's JSON lacks because their default is only in its class.
 """
 
 from typing import Any

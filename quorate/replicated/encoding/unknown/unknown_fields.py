@@ -8,7 +8,7 @@ release changes the name to "Anna", it must write `{"name":"Anna","phone":"1"}`,
 2. At the end of the run, `merge` decides which written record gets which of the noted fields (field_owners.py), and
    adds them to the new JSON (merged_rows.py).
 
-Unknown fields belong to the *object* that was decoded, as in Protocol Buffers, and follow it to another position or
+Unknown fields belong to the object that was decoded, as in Protocol Buffers, and follow it to another position or
 another row. That is why this class goes by the ids of objects, and is shared by all rows of a run.
 """
 
@@ -80,7 +80,6 @@ class UnknownFields(msgspec.Struct, eq=False):
 
         unchanged: The objects of each row that was read, still exists, and is not written.
         """
-        # An object is *alive* if some row holds it after the command.
         alive = {id(item) for objects in (*unchanged, *(objects_in(row.value) for row in writes)) for item in objects}
         were_read = {id(item) for objects in self._read for item in objects}
         # All codecs of one class share their `removed_fields`, so this takes each class once.

@@ -1,9 +1,8 @@
 """The values that are tried for each type, as JSON.  The class decides which of them become samples (writer.py).
 
-For a record with `age: int`, `Candidates.of` returns the usual row `{"age": 7}`, and a list of *edits*, each of which
-changes one place of that row: the age becomes 0, -1 or 2**53, or is left out if it has a default. A *place* is the keys
-and positions that lead to a value, such as ("homes", "0", "city"). A candidate need not be valid, because writer.py
-keeps only those that the class takes.
+For a record with `age: int`, `Candidates.of` returns the usual row `{"age": 7}`, and a list of edits, each of which
+changes one value in that row: the age becomes 0, -1 or 2**53, or is left out if it has a default. A candidate need not
+be valid, because writer.py keeps only those that the class takes.
 
 The types are those of a shape (quorate/replicated/encoding/shapes.py). `Type.kind` is a name such as "int", "list" or
 "record", and `Type.of` has the inner types. An enum is a "union" of "member" types, each of which has its JSON as its
@@ -76,7 +75,7 @@ _ATOM: Final = re.compile(r"(\[(?:\\.|[^]\\])+\]|\\.|.)" + _REPEAT)
 
 
 class Edit(NamedTuple):
-    """Another value for one place of a row."""
+    """Another value for one path in a row."""
 
     path: TreePath
     value: Any
@@ -88,7 +87,7 @@ class Edit(NamedTuple):
 
     @property
     def is_empty(self) -> bool:
-        """Whether the edit removes or empties its place, so that the row shows nothing about real values there."""
+        """Whether the edit removes or empties its value, so that the row shows nothing about real values there."""
         return self.value in (ABSENT, None, "", [], {})
 
 
@@ -98,7 +97,7 @@ class Candidates:
     def __init__(self, shape: Shape) -> None:
         self._records = shape.records
         self._seen: set[str] = set()
-        """The records that have got their edits. A record gets them only at the first place where it occurs."""
+        """The records that have got their edits. A record gets them only where it first occurs."""
 
     def of(self, kind: Type, path: TreePath = ()) -> tuple[Any, list[Edit]]:
         """A usual value of a type, and the edits that lead to the others."""
@@ -122,7 +121,7 @@ class Candidates:
         """A dict with one item. The edits change its value, empty the dict, or change its key.
 
         The long text is not tried as a key. The file shortens it only where it stands alone, and a key is saved as a
-        part of a place.
+        part of a path.
         """
         key, key_edits = self.of(kind.of[0])
         item, edits = self.of(kind.of[1], (*path, str(key)))
@@ -175,7 +174,7 @@ class Candidates:
         return [values[name] for name in sorted(values, key=int)], edits
 
     def _repeated(self, kind: Type, path: TreePath, outer: tuple[str, ...] = ()) -> tuple[Any, list[Edit]]:
-        """Return a small value for a record that has had its edits at an earlier place, and the spares for that value.
+        """Return a small value for a record that has had its edits at an earlier path, and the spares for that value.
 
         The record may hold itself, as a tree's node does, so we end the recursion as soon as we can: collections of
         records stay empty, and a union gives a scalar or None if it has one. outer: the records that we are inside.

@@ -1,8 +1,8 @@
 """Asks a class whether it takes a row, and searches for a row that it does take.
 
 A validator may refuse the row {"email": "Ann", "age": 7}, since "Ann" is no email address. We cannot read that from its
-code, but we have a list of *edits* (candidates.py), each of which puts another value at one place in the row. `search`
-applies them until `refusal` has no more objection, which here takes one edit that puts in an address.
+code, but we have a list of edits (candidates.py). `search` applies them until `refusal` has no more objection, which
+here takes one edit that puts in an address.
 """
 
 from collections import Counter

@@ -1,7 +1,6 @@
-"""Compares and patches *trees*, which are decoded JSON. No function changes its argument.
+"""Compares and patches trees. No function changes its argument.
 
-A *step* is a key of an object or a position in an array, and is a text in both cases. A *place* is the steps that lead
-to a value, and () is the place of the whole tree. A *patch* maps places to new values. For example, the patch
+A step is a text here, also if it is a position in an array. A `Patch` maps paths to new values. For example, the patch
 `{("homes", "0", "city"): "Oslo", ("age",): ABSENT}` changes the city of the first home, and removes the age.
 """
 
@@ -10,8 +9,7 @@ from collections.abc import Iterator
 from typing import Any, Final, TypeAlias
 
 TreePath: TypeAlias = tuple[str, ...]
-"""A place, such as ("homes", "0", "city"). In this package, a *path* is something else: it names only fields, as
-"users.homes.city" does."""
+"""The steps that lead to a value, such as ("homes", "0", "city"). The whole tree is at ()."""
 Patch: TypeAlias = dict[TreePath, Any]
 
 ABSENT: Final = "<absent>"
@@ -34,7 +32,7 @@ def children(tree: Any) -> dict[str, Any]:
 
 
 def leaves(tree: Any, path: TreePath = ()) -> Iterator[tuple[TreePath, Any]]:
-    """Yield the place and the value of each scalar, empty object and empty array. place: that of `tree` itself."""
+    """Yield the path and the value of each scalar, empty object and empty array. path: that of `tree` itself."""
     if not (inner := children(tree)):
         yield path, tree
     for step, item in inner.items():
@@ -42,17 +40,17 @@ def leaves(tree: Any, path: TreePath = ()) -> Iterator[tuple[TreePath, Any]]:
 
 
 def get(tree: Any, path: TreePath) -> Any:
-    """The value at a place, or ABSENT."""
+    """The value at a path, or ABSENT."""
     for step in path:
         tree = children(tree).get(step, ABSENT)
     return tree
 
 
 def put(tree: Any, path: TreePath, value: Any) -> Any:
-    """Return a tree with another value at a place. Nothing changes if the tree lacks what would hold that place.
+    """Return a tree with another value at a path. Nothing changes if the tree lacks what would hold that path.
 
     An object can gain any key, but an array only the position just behind its end. ABSENT removes a key from an object.
-    It cuts an array off at that position, because the later items would otherwise move to other places.
+    It cuts an array off at that position, because the later items would otherwise move.
     """
     if not path:
         return value
@@ -78,7 +76,7 @@ def patched(tree: Any, patch: Patch) -> Any:
 
 
 def diff(old: Any, new: Any, path: TreePath = ()) -> Patch:
-    """Return the patch that turns one tree into another. place: where the two lie within larger trees.
+    """Return the patch that turns one tree into another. path: where the two lie within larger trees.
 
     Two objects or two arrays are compared step by step. Anything else, and an empty object or array, is replaced whole.
     So is an array whose length has changed.

@@ -4,8 +4,8 @@ Each ready item is a row under the queue's prefix, and the order of their stored
 `append` chose the next stored key, any two appends would conflict. So it gives the item a provisional key, and the
 store chooses the real one at the commit. Delayed, claimed and failed items are under other prefixes (`state_prefix`).
 
-An item may also have a *job key*, as in `append(mail, key="ann")`, and then replaces the waiting job with that key.
-That needs no read either:
+An item may also have a job key, as in `append(mail, key="ann")`, and then replaces the waiting job with that key. That
+needs no read either:
 
 1. The job key becomes a digest, its tag, with which the job's stored key ends.
 2. Each tag has a locator, which names its waiting job. `_append_keyed` writes the locator, and so asks the store to

@@ -11,8 +11,8 @@ client's loop and is shared by all waiting calls. From then on, a call only has 
     REFUSED           a later check passes, because the rows have been repaired   OPEN
     OPEN              a call sees that the store has been restored                UNCHECKED
 
-Every state but UNCHECKED is a *verdict*. A failed request, as in an outage, gives none and changes no state. The call
-fails as any call would, and the next one asks again. Any other error of the check is only logged, and the gate opens.
+A failed request, as in an outage, gives no verdict and changes no state. The call fails as any call would, and the next
+one asks again. Any other error of the check is only logged, and the gate opens.
 
 A check can also begin without a call, for a worker or a load balancer's probe (readiness.py). Such checks also cover
 classes that the program has only imported. POSTPONED keeps them from writing anything for a class that is never used.

@@ -52,8 +52,9 @@ class GossipConfig:
         join_retry_min_s, join_retry_max_s: attempts to one address start this far apart and back off to this, for ever.
             All members look for a failed member, so above 8 members the pause between those attempts grows by n / 8.
         call_interval_s: how often a member calls each address at which founders would wait, unless a live member has
-            that address (second_cluster.py). listen_s: how long founders that have found each other wait for such a
-            call. It covers the longest pause between two dials of a link, a handshake and call_interval_s.
+            that address (second_cluster.py).
+        listen_s: how long founders that have found each other wait for such a call. It covers the longest pause between
+            two dials of a link, a handshake and call_interval_s.
         leave_timeout_s: how long a leave waits for acknowledgements.
         left_reap_s, failed_reap_s: when a member that left, or failed, is forgotten.
         app: what the state machine is called (actors/shared/app.py); a server with another one is not let in.

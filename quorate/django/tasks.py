@@ -381,15 +381,15 @@ class TaskBackend(BaseTaskBackend):
 
     def _result(self, row: TaskRow) -> Any:
         """Build Django's `TaskResult` from a row."""
-        place = {"backend": self.alias, "queue_name": queue_name_in(row.id)}
+        route = {"backend": self.alias, "queue_name": queue_name_in(row.id)}
         try:
             task = _import_task(row.path)
         except ImportError:
-            task = self._library.task(_missing_task, **place)
+            task = self._library.task(_missing_task, **route)
         base = library_of(task).base
         args, kwargs = json.loads(row.arguments_json)
         result = base.TaskResult(
-            task=task.using(run_after=row.run_after, **place),
+            task=task.using(run_after=row.run_after, **route),
             id=self._result_id(row),
             status=base.TaskResultStatus(row.status),
             enqueued_at=row.enqueued_at,

@@ -94,8 +94,8 @@ class OwnInserts:
 
     rows: The objects that the run has read or assigned, by their stored keys. `rows.reader()` is its transaction.
     prefix: The prefix of the table's keys.
-    salt: The random text that goes into each digest. folder: The prefix of the stored exclusions. It is None if the
-    change has no name, or has had no exclusion yet.
+    salt: The random text that goes into each digest.
+    folder: The prefix of the stored exclusions. It is None if the change has no name, or has had no exclusion yet.
     in_memory: The exclusions of a change without a name.
     """
 

@@ -10,10 +10,10 @@ So a survivor ships these entries only as its last act before it gives up its da
 
 For example, a survivor has applied its log up to revision 10, and has two more entries of term 3:
 
-    its `Preview` the change sets that these entries would add, 10 to 12 and 12 to 14, and their last write's term, 3
-    the `LogEnd` the target's last segment, which has the number 7 and reaches revision 10 segment 8 gets the first
-    change set, with the label Uncommitted(after=10, revision=12, term=3) segment 9 gets the second change set, with the
-    label Uncommitted(after=10, revision=14, term=3)
+    its `Preview`   the change sets that these entries would add, 10 to 12 and 12 to 14, and their last write's term, 3
+    the `LogEnd`    the target's last segment, which has the number 7 and reaches revision 10
+    segment 8       gets the first change set, with the label Uncommitted(after=10, revision=12, term=3)
+    segment 9       gets the second change set, with the label Uncommitted(after=10, revision=14, term=3)
 
 A second survivor finds that label in its `LogEnd`. If its own last write is of term 3 too, the revisions mean the same
 writes on both servers, because a term has only one leader. So it ships only what it has beyond revision 14.

@@ -1,4 +1,4 @@
-"""Wraps PySyncObj 0.3.17. Only this file uses the engine's private names and messages.
+"""Wraps the engine, PySyncObj 0.3.17. Only this file uses its private names and messages.
 
 On its own, the engine can lose acknowledged writes (docs/internals/raft.md lists the measured defects). So it decides
 nothing by itself. The guard decides what reaches the engine.
@@ -15,21 +15,24 @@ quarter of a lone write's time:
 These are the private names that this file uses, and the reasons. In the code, a name with two leading underscores has
 the prefix ``_SyncObj``, which Python adds to it. A "row" is a defect in the table of docs/internals/raft.md.
 
-============================= =======================================================================================
-``createJournal`` the journal cannot be injected; the module's name is replaced while the engine is built
-``__applyLogEntries`` overridden: it would apply all there is in one tick, unpickling every command (row 18)
-``__tryLogCompaction`` overridden: it would pickle a dump; snapshots are ours (rows 16, 17) ``__onMessageReceived`` the
-only way to its vote and its counting of votes ``__sendAppendEntries`` overridden: it has no send window (rows 3 and 4);
-the leader sends (leader.py) ``__raftElectionDeadline`` long past, it makes the next tick an election; else never (row
-9) ``__newAppendEntriesTime`` never, so that a tick sends nothing on the engine's timer ``__setCurrentTerm`` a term
-learned from a message that the engine does not see (row 2) ``__setState`` stepping down and following without an
-AppendEntries (rows 1, 10) ``__raftState``, ``__raftCurrentTerm``, ``__votedForNodeId`` read: what it is and whom it
-voted for ``__raftCommitIndex`` a commit index learned by heartbeat; a leader's clamp to what is durable (row 22)
-``__raftNextIndex``, ``__raftMatchIndex``, ``__lastResponseTime`` per peer; set when peers change, kept from going back
-(row 3) ``__otherNodes``, ``__readonlyNodes`` the other voters and the standbys ``__connectedNodes`` the engine stands
-for election only when it is connected ``__onReadonlyNodeConnected``, ``__onReadonlyNodeDisconnected`` standbys come and
-go (row 15) =============================
-=======================================================================================
+=============================  =======================================================================================
+``createJournal``              the journal cannot be injected; the module's name is replaced while the engine is built
+``__applyLogEntries``          overridden: it would apply all there is in one tick, unpickling every command (row 18)
+``__tryLogCompaction``         overridden: it would pickle a dump; snapshots are ours (rows 16, 17)
+``__onMessageReceived``        the only way to its vote and its counting of votes
+``__sendAppendEntries``        overridden: it has no send window (rows 3 and 4); the leader sends (leader.py)
+``__raftElectionDeadline``     long past, it makes the next tick an election; else never (row 9)
+``__newAppendEntriesTime``     never, so that a tick sends nothing on the engine's timer
+``__setCurrentTerm``           a term learned from a message that the engine does not see (row 2)
+``__setState``                 stepping down and following without an AppendEntries (rows 1, 10)
+``__raftState``, ``__raftCurrentTerm``, ``__votedForNodeId``  read: what it is and whom it voted for
+``__raftCommitIndex``          a commit index learned by heartbeat; a leader's clamp to what is durable (row 22)
+``__raftNextIndex``, ``__raftMatchIndex``, ``__lastResponseTime``  per peer; set when peers change, kept from going
+                               back (row 3)
+``__otherNodes``, ``__readonlyNodes``  the other voters and the standbys
+``__connectedNodes``           the engine stands for election only when it is connected
+``__onReadonlyNodeConnected``, ``__onReadonlyNodeDisconnected``  standbys come and go (row 15)
+=============================  =======================================================================================
 """
 
 from collections.abc import Callable, Iterable

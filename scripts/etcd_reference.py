@@ -10,7 +10,7 @@ from actors.web.etcd.auth import Auth
 from actors.web.etcd.cluster import ClusterService
 from actors.web.etcd.keys import KvService, LeaseService
 from actors.web.etcd.locks import LockService
-from actors.web.etcd.methods import METHODS, MethodKind, Rpc
+from actors.web.etcd.methods import METHODS, MethodKind, Needs, Rpc
 from actors.web.etcd.snapshot import SnapshotService
 from actors.web.etcd.watch import WatchService
 
@@ -37,13 +37,22 @@ fails, the error tells you whether it may have been applied:
 | `context deadline exceeded`, at the call's [deadline](../operations/etcd.md#deadlines) | 4 | may have been applied |
 
 If the server uses [tokens](../operations/security.md), send your token in the `Authorization` header. The
-*needs* column shows which rights the token must have.
+*needs* column shows which rights the token must have. A plain `read` or `write` is for the keys in the request.
 
 | path | needs | response |
 |---|---|---|
 | `GET /version` | no token | the versions of the API and of Quorate |
 | `GET /health` | no token | 200 if the server is ready, otherwise 503; `?serializable=true` needs no leader |
-| `GET /metrics` | any token | [Quorate's metrics](metrics.md) |"""
+| `GET /metrics` | any token | [Quorate's metrics](metrics.md) |
+
+## Supported methods
+
+A put, a delete and a compaction are applied only once, even if the leader changes during the call."""
+SAID_IN_HEAD: Final = "The write is applied only once, even if the leader changes during the call."
+REFUSED_HEAD: Final = """\
+## Refused methods
+
+These methods need any token, and fail with code 12."""
 
 _SERVICES: Final = {
     "auth": Auth,
@@ -58,29 +67,24 @@ _SERVICES: Final = {
 
 def etcd_reference() -> str:
     """docs/reference/etcd.md."""
-    return "\n".join([HEAD, *_lines()]) + "\n"
+    supported = [_row(method) for method in METHODS if not method.instead]
+    table = ["| method | path | request | needs | notes |", "|---|---|---|---|---|", *supported]
+    return "\n".join([HEAD, "", *table, "", REFUSED_HEAD, "", *_refusals()]) + "\n"
 
 
-def _lines() -> Iterator[str]:
-    for service, methods in groupby(METHODS, key=lambda method: method.name.partition("/")[0]):
-        yield from ("", f"## {service}", "", "| method | path | request | needs | notes |", "|---|---|---|---|---|")
-        for (request, needs, notes), group in groupby(methods, key=_description):
-            alike = list(group)
-            paths = ", ".join(f"`{method.paths[0]}`" for method in alike)
-            yield f"| {', '.join(map(_name, alike))} | {paths} | {request} | {needs} | {notes} |"
+def _row(method: Rpc) -> str:
+    name = method.name + " (stream)" * (method.kind is not MethodKind.UNARY)
+    request = ", ".join(f"`{one.name}`" for one in fields(method.request))
+    service, _, handler = method.handler.partition(".")
+    notes = " ".join(getattr(_SERVICES[service], handler).__doc__.split()).removesuffix(SAID_IN_HEAD)
+    needs = method.needs.value.removesuffix(" for the keys")
+    return f"| {name} | `{method.paths[0]}` | {request} | {needs} | {notes} |"
 
 
-def _name(method: Rpc) -> str:
-    return method.name.partition("/")[2] + " (stream)" * (method.kind is not MethodKind.UNARY)
-
-
-def _description(method: Rpc) -> tuple[str, str, str]:
-    """Neighbouring methods with the same description share a row."""
-    return ", ".join(f"`{one.name}`" for one in fields(method.request)), method.needs.value, _notes(method)
-
-
-def _notes(method: Rpc) -> str:
-    if method.instead:
-        return f"Refused with code 12, because {method.instead}."
-    service, _, name = method.handler.partition(".")
-    return " ".join(getattr(_SERVICES[service], name).__doc__.split())
+def _refusals() -> Iterator[str]:
+    """Neighbouring methods with the same reason share a line."""
+    refused = [method for method in METHODS if method.instead]
+    assert all(method.needs is Needs.TOKEN for method in refused), "REFUSED_HEAD says so"
+    for reason, alike in groupby(refused, key=lambda method: method.instead):
+        names = ", ".join(f"{method.name} (`{method.paths[0]}`)" for method in alike)
+        yield f"- {names}, because {reason}."

@@ -24,7 +24,38 @@ an OpenAPI document from `GET /v1/openapi.json`, which also says which status co
   (see [tokens](../operations/security.md#tokens-for-http)).
 - Responses have `Cache-Control: no-store`. To find out whether a key has changed, send its ETag in `If-None-Match`.
 - If a write has a condition or range that the server does not support, such as `If-Unmodified-Since` or
-  `Content-Range`, the server rejects it with 400 rather than ignoring the header."""
+  `Content-Range`, the server rejects it with 400 rather than ignoring the header.
+- The paths under `/v1/replicated` answer from this server's own copy, and include only what the caller may read."""
+SAID_IN_HEAD: Final = " The result comes from this server's own copy, and includes only what the caller may read."
+REPORTS: Final = {
+    "/v1/info": (
+        "`{agent, event_handlers, runtime, gossip, seeking, counters, raft, tags}`, which are the sections of "
+        "`quorate info`"
+    ),
+    "/v1/requests": (
+        "`{in_progress, forwards, refused, retried, unknown_outcomes, late_answers, follower_answers, bounds_s, "
+        "writes, reads}`. The last two are `{requests, commands, sum_s, buckets}`, with a count for each duration in "
+        "`bounds_s` and one for longer requests"
+    ),
+    "/v1/sizes": (
+        "`{tables, hidden_bytes, other_bytes, total_bytes, limit, limit_bytes, age_s}`. A table is "
+        "`{kind, class, name, rows, bytes, index_bytes}`. `hidden_bytes` sums up the tables that the caller may not "
+        "read, and `limit` is `quota`, `budget` or empty"
+    ),
+    "/v1/sizes/instances": (
+        "`{instances, is_compressed, age_s}`. An instance is `{class, instance, prefix, keys, bytes, index_bytes}`"
+    ),
+    "/v1/methods": (
+        "`{methods, missing}`. A method is `{class, method, calls, total_s, p99_s, errors, rows_read, rows_written, "
+        "fetches, lost_commits, contested}`, where `contested` is the table with the most conflicts. `missing` lists "
+        "the servers whose figures are left out"
+    ),
+    "/v1/methods/instances": (
+        "`{instances, missing}`. An instance is "
+        "`{class, instance, calls, total_s, errors, rows_read, rows_written, lost_commits}`"
+    ),
+}
+"""The responses for which the document has no schema. A test compares these fields with those of a real server."""
 
 
 def http_reference() -> str:
@@ -38,17 +69,17 @@ def http_reference() -> str:
                 operation = item[method]
                 title = f"{method.upper()} {path}"
                 parameters = _parameters(title, [*item.get("parameters", []), *operation["parameters"]], described)
-                parts += _section(title, operation, parameters)
+                parts += _section(title, operation, parameters, REPORTS.get(path))
                 codes |= {code: one["description"] for code, one in operation["responses"].items() if code not in codes}
     for name in LINKED:
         parts += [f"## {name}", _fields(SCHEMAS[name])]
-    parts += ["## Status codes", _rows(("code", "meaning"), sorted(codes.items()))]
+    parts += ["## Status codes", _list(sorted(codes.items()))]
     return "\n\n".join(filter(None, parts)) + "\n"
 
 
 def _parameters(title: str, parameters: list[dict[str, Any]], described: dict[tuple[str, str], str]) -> list[str]:
     """`described` collects the first request that has each parameter, and later requests link to it."""
-    by_request: dict[str, list[tuple[str, ...]]] = {}
+    by_request: dict[str, list[tuple[str, str]]] = {}
     for one in parameters:
         if one["name"] != "timeout":
             row = f"`{one['name']}`", one["description"]
@@ -56,21 +87,21 @@ def _parameters(title: str, parameters: list[dict[str, Any]], described: dict[tu
             # The title already shows a parameter of the path, so a later request needs no note about it.
             if first == title or one["in"] != "path":
                 by_request.setdefault(first, []).append(row)
-    table = _rows(("parameter", "what it does"), by_request.pop(title, []))
+    own = _list(by_request.pop(title, []))
     notes = []
     for other, rows in by_request.items():
         anchor = re.sub(r"[^\w ]", "", other).lower().replace(" ", "-")
         notes.append(f"It takes {', '.join(row[0] for row in rows)} as [`{other}`](#{anchor}) does.")
-    return [" ".join(notes), table]
+    return [" ".join(notes), own]
 
 
-def _section(title: str, operation: dict[str, Any], parameters: list[str]) -> list[str]:
+def _section(title: str, operation: dict[str, Any], parameters: list[str], report: str | None) -> list[str]:
     body = operation.get("requestBody")
-    response = _shapes(operation["responses"]["200"]["content"])
+    response = report or _shapes(operation["responses"]["200"]["content"])
     example = body["content"].get("application/json", {}).get("example") if body else None
     return [
         f"## `{title}`",
-        operation["summary"],
+        operation["summary"].removesuffix(SAID_IN_HEAD),
         *parameters,
         f"Request body: {_shapes(body['content'])}. {body.get('description', '')}".rstrip() if body else "",
         f"```json\n{_lines(example)}\n```" if example else "",
@@ -108,18 +139,12 @@ def _lines(example: dict[str, Any]) -> str:
 
 
 def _fields(schema: dict[str, Any]) -> str:
-    """A row for each field."""
-    return _rows(
-        ("field", "type", "what it is"),
-        [
-            (
-                f"`{name}`" if name in schema["required"] else f"`{name}`, optional",
-                _type(field),
-                field.get("description", ""),
-            )
-            for name, field in schema["properties"].items()
-        ],
-    )
+    """Each field with its type."""
+    fields = []
+    for name, field in schema["properties"].items():
+        kind = _type(field) if name in schema["required"] else f"{_type(field)}; optional"
+        fields.append((f"`{name}` ({kind})", field.get("description", "")))
+    return _list(fields)
 
 
 def _type(schema: dict[str, Any]) -> str:
@@ -151,6 +176,5 @@ LINKED: Final = tuple(dict.fromkeys(_linked([_TXN["requestBody"], _TXN["response
 """Schemas with a section of their own: those that a client has to write, and what it gets for them."""
 
 
-def _rows(head: tuple[str, ...], rows: list[tuple[str, ...]]) -> str:
-    lines = [head, ("---",) * len(head), *rows]
-    return "\n".join(f"| {' | '.join(cell.replace('|', '/') for cell in line)} |" for line in lines) if rows else ""
+def _list(items: list[tuple[str, str]]) -> str:
+    return "\n".join(f"- {name}: {text}" if text else f"- {name}" for name, text in items)

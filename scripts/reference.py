@@ -7,7 +7,7 @@ actors/edge/gateway/operations/metrics.py.
 
 import inspect
 import re
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Container, Iterator
 from pathlib import Path
 from typing import Final
 
@@ -32,6 +32,7 @@ CLI_HEAD: Final = """\
 <!-- made by make reference -->
 
 This page lists the commands of `quorate`. Run a command with `--help` to see its text with all of its options.
+A usage line shows only the arguments.
 
 | Exit code | Meaning |
 |---|---|
@@ -81,9 +82,23 @@ key = "/etc/quorate/key"
 
 ## Server settings
 
-In the file, each option is a top-level key without the leading dashes. Write `N` as a whole number, `SECONDS` as a
-number or as text, a switch as `true` or `false`, and anything else as text. A switch is off unless its row gives a
-default."""
+Each option is followed by its variable. In the file, the option is a top-level key without the leading dashes. Write
+`N` as a whole number, `SECONDS` as a number or as text, a switch as `true` or `false`, and anything else as text. A
+switch is off unless its text gives a default."""
+SUBJECTS: Final = {
+    "The server and its cluster": "name cluster-name data-dir bind advertise peer bootstrap-expect profile tag app",
+    "Voters and upgrades": "max-voters min-voters dead-server-timeout max-level",
+    "Stopping": "stop-timeout leave-on-stop erase-on-stop",
+    "Access": "key secure closed http-tokens insecure-port insecure-http insecure turn-off",
+    "HTTP, etcd's API and TLS": "http http-host etcd etcd-url tls-cert tls-key tls-client-ca tls-client-names",
+    "Memory, load and history": "quota memory-guard rate-limit history-age history-size compact-after snapshot-count",
+    "Backups": (
+        "backup-to ship-every backup-every backup-keep backup-retain backup-key old-backup-key restore-plain "
+        "auto-recover"
+    ),
+    "Events, logs and the console": "event-handler replay log-level log-format monitor-port",
+}
+"""The headings of the server's settings, each with its options."""
 
 CONFIG_TAIL: Final = """\
 ## Spellings
@@ -156,7 +171,7 @@ def cli_reference() -> str:
     """docs/reference/cli.md."""
     contexts = list(_commands(click.Context(root, info_name="quorate")))
     others = [_code(_name(one)) for one in contexts if _is_local(one.command) and not _is_in_local_group(one)]
-    parts = [CLI_HEAD.format(others=_listed(others)), _table(_options(click.Context(_any_remote)))]
+    parts = [CLI_HEAD.format(others=_listed(others)), _list(_options(click.Context(_any_remote)))]
     described: dict[Option, str] = {}
     for context in contexts:
         parts += _section(context, described)
@@ -196,11 +211,11 @@ def _section(context: click.Context, described: dict[Option, str]) -> list[str]:
         return [
             heading,
             help_text,
-            "Each of these commands takes the options in this table." if common else "",
-            _table(common),
+            "All these commands take the following options." if common else "",
+            _list(common),
         ]
-    pieces = command.collect_usage_pieces(context)
-    usage = f"    {name} {' '.join(pieces)}" if pieces != ["[OPTIONS]"] else ""
+    arguments = [piece for piece in command.collect_usage_pieces(context) if piece != "[OPTIONS]"]
+    usage = f"    {name} {' '.join(arguments)}" if arguments else ""
 
     notes, shared = [], set[str | None]()
     if name in ("run", "start"):
@@ -215,11 +230,11 @@ def _section(context: click.Context, described: dict[Option, str]) -> list[str]:
     by_command: dict[str, list[Option]] = {}
     for option in _own_options(context, shared):
         by_command.setdefault(described.setdefault(option, name), []).append(option)
-    table = _table(by_command.pop(name, []))
+    own = _list(by_command.pop(name, []))
     for other, options in by_command.items():
-        flags = _listed([flag for flag, _ in options]).replace("\\|", "|")
+        flags = _listed([flag for flag, _ in options])
         notes.append(f"It takes {flags} as [`{other}`](#{other.replace(' ', '-')}) does.")
-    return [heading, usage, help_text, " ".join(notes), table]
+    return [heading, usage, help_text, " ".join(notes), own]
 
 
 def _common_options(group: click.Context) -> list[Option]:
@@ -229,7 +244,7 @@ def _common_options(group: click.Context) -> list[Option]:
 
 
 def _own_options(context: click.Context, shared: Container[str | None]) -> list[Option]:
-    """A command's options, but for those that its group's section or another table describes."""
+    """A command's options, but for those that its group's section or another list describes."""
     assert context.parent is not None, "only the root has no group"
     common = _common_options(context.parent) if context.parent.parent else []
     return [option for option in _options(context, shared) if option not in common]
@@ -256,17 +271,23 @@ def _is_remote(command: click.Command) -> bool:
 
 
 def _options(context: click.Context, shared: Container[str | None] = ()) -> list[Option]:
-    """A command's options, but for those that it shares with another table."""
+    """A command's options, but for those that it shares with another list."""
     records = [
         record
         for parameter in context.command.params
         if parameter.name not in shared and (record := parameter.get_help_record(context)) is not None and record[1]
     ]
-    return [(_code(names.replace("INTEGER RANGE", "N")), _cell(_ranges(text))) for names, text in records]
+    return [(_code(names.replace("INTEGER RANGE", "N")), _defaults(_ranges(text))) for names, text in records]
 
 
-def _table(options: list[Option]) -> str:
-    return _rows(("option", "what it does"), options)
+def _list(options: list[Option]) -> str:
+    return "\n".join(f"- {names}: {text}" for names, text in options)
+
+
+def _defaults(text: str) -> str:
+    """A help text on one line, with its default and its bounds in one pair of brackets."""
+    text = re.sub(r"default: \((.+?)\)(?=[];])", r"default: \1", text)
+    return " ".join(text.replace("]  [", "; ").split())
 
 
 def _ranges(text: str) -> str:
@@ -278,26 +299,20 @@ def _ranges(text: str) -> str:
 
 
 def _settings(command: click.Command) -> str:
-    """The options with their variables."""
-    rows = []
-    shown = [one for one in command.params if isinstance(one, click.Option) and not one.hidden and one.name != "config"]
-    for option, (flag, text) in zip(shown, _options(click.Context(command), {"config"}), strict=True):
-        long = next(name for name in option.opts if name.startswith("--"))
-        rows.append((flag, _code(environment(long)), text))
-    return _rows(("option", "environment", "what it does"), rows)
-
-
-def _rows(head: tuple[str, ...], rows: Sequence[tuple[str, ...]]) -> str:
-    lines = [head, ("---",) * len(head), *rows]
-    return "\n".join(f"| {' | '.join(line)} |" for line in lines) if rows else ""
+    """The options with their variables, by subject."""
+    options = {}
+    for flags, text in _options(click.Context(command), {"config"}):
+        long = flags.strip("`").split()[0]
+        options[long.removeprefix("--")] = f"{flags}, {_code(environment(long))}", text
+    parts = []
+    for subject, names in SUBJECTS.items():
+        parts += [f"### {subject}", _list([options.pop(name) for name in names.split()])]
+    assert not options, f"SUBJECTS lacks {', '.join(options)}"
+    return "\n\n".join(parts)
 
 
 def _code(text: str) -> str:
-    return f"`{text}`".replace("|", "\\|")
-
-
-def _cell(text: str) -> str:
-    return text.replace("|", "\\|").replace("\n", " ")
+    return f"`{text}`"
 
 
 def main() -> None:

@@ -577,10 +577,11 @@ PATHS: Final[Json] = {
         "get": _operation(
             "watch",
             "Follow changes as server-sent events. The id of each event is a revision. An `update` event contains "
-            "{revision, changes}. A `bookmark` event tells you that nothing changed up to its revision. A "
-            "`compacted` event means that some changes are no longer available, and closes the stream. If you send "
-            "`Accept: text/event-stream`, as an `EventSource` does, you get the `compacted` event instead of a 410. "
-            "You also get an empty stream instead of a 503 or 504, so that the browser reconnects.",
+            "{revision, changes}. A `bookmark` event tells you that nothing changed up to its revision, and has "
+            "nothing to do with the bookmarks of replicated classes. A `compacted` event means that some changes are "
+            "no longer available, and closes the stream. If you send `Accept: text/event-stream`, as an `EventSource` "
+            "does, you get the `compacted` event instead of a 410. You also get an empty stream instead of a 503 or "
+            "504, so that the browser reconnects.",
             {"text/event-stream": {"schema": _STRING}},
             _parameter("key", _STRING | {"minLength": 1, "maxLength": KEY_BYTES_MAX}, "Watch only this key."),
             _parameter(

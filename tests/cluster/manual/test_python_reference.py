@@ -20,8 +20,7 @@ from tests.support.pages import blocks
 
 pytestmark = pytest.mark.cluster
 
-IS_STUB = re.compile(r": \.\.\.$|\A(class \w+(\(.+\))?:\n    (#|\w+: )(?!Table)|\w+: .+\n\Z|Op = )")
-EXAMPLES = [block.text for block in blocks("docs/reference/python.md") if not IS_STUB.search(block.text)]
+EXAMPLES = [block.text for block in blocks("docs/reference/python.md")]
 # The page leaves these methods to their asyncio twins, but `help()` shows their own examples.
 EXAMPLES += [
     textwrap.dedent((method.__doc__ or "").split("\n\n")[1])

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import re
+from functools import partial
 from http.client import HTTPConnection
 from typing import Any
 
@@ -10,9 +12,14 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from actors.edge.gateway.operations.metrics import DEFINITIONS, PREFIX
+from examples.bookings.desk import Desk
+from quorate import SyncClient
+from scripts.http_reference import REPORTS
 from storage.kv.messages.protocol import VALUE_BYTES_MAX
 from tests.support.cluster import Cluster
+from tests.support.command import PATIENCE_S
 from tests.support.server import Server
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 
@@ -128,6 +135,22 @@ def test_the_cluster(shared: Cluster) -> None:
         status, ready = http(server, "GET", "/ready")
         assert status == 200
         assert ready.splitlines()[-1] == "ready"
+
+
+def test_the_reports_have_the_fields_that_the_reference_lists(shared: Cluster) -> None:
+    """Each pair of braces in the reference is the report itself, a part of it, or an item of one of its lists."""
+    server = shared.leader()
+    with SyncClient(server.address, timeout_s=PATIENCE_S) as client:
+        Desk.on(client, "reports").book(1, "A1", "ann")
+
+    def has_fields(path: str) -> bool:
+        _, report = http(server, "GET", path)
+        parts = [part[0] if isinstance(part, list) and part else part for part in report.values()]
+        found = [set(part) for part in (report, *parts) if isinstance(part, dict)]
+        return all(set(fields.split(", ")) in found for fields in re.findall(r"{(.+?)}", REPORTS[path]))
+
+    for path in REPORTS:
+        wait_until(f"{path} has its fields", partial(has_fields, path))
 
 
 def test_metrics(shared: Cluster) -> None:

@@ -93,10 +93,11 @@ def test_the_reference_has_every_command_and_key() -> None:
     cli, config = cli_reference(), config_reference()
 
     assert all(f"`{name}`\n" in cli for name in ("start", "members", "kv put", "raft peers", "cluster up", "lock"))
-    assert all(f"| `--{key} " in config for key in ("data-dir", "app", "tag"))
-    assert "| `--timeout " in cli
+    assert all(f"- `--{key} " in config for key in ("data-dir", "app", "tag"))
+    assert "- `--timeout " in cli
     assert "fault-hooks" not in cli + config
     assert "x<=" not in cli + config, "click's spelling of a range, such as x<=None for one without bounds"
+    assert "default: (" not in cli + config, "click's spelling of a default that is given as text"
 
 
 def test_the_python_reference_has_every_public_name() -> None:
@@ -107,7 +108,7 @@ def test_the_python_reference_has_every_public_name() -> None:
     assert listed - OTHER_HOMES.keys() == set(quorate.__all__) - {"__version__"}
     assert all(f"#### `{name}`\n" in page for name in ("Client.propose", "Client.close", "SyncClient.call"))
     assert re.search(r"See \[`Lock`\].*`is_held`", page)
-    assert "    # Whether every comparison held.\n    succeeded: bool\n" in page
+    assert "        # Whether every comparison held.\n        succeeded: bool\n" in page
 
 
 def test_the_file_of_the_reference_is_understood(tmp_path: Path) -> None:

@@ -381,10 +381,10 @@ def _one(value: float) -> list[Sample]:
 def reference() -> str:
     """The text of docs/reference/metrics.md."""
     rows = [
-        f"| `{PREFIX}{metric.name}{_SUFFIX.get(metric.kind, '')}` | {metric.kind} | {_labels(metric)} | {metric.help} |"
+        f"- `{PREFIX}{metric.name}{_SUFFIX.get(metric.kind, '')}` ({metric.kind}): {metric.help}{_labels(metric)}"
         for metric in DEFINITIONS
     ]
-    return "\n".join([_HEAD, "| metric | kind | labels and their values | meaning |", "|---|---|---|---|", *rows, ""])
+    return "\n".join([_HEAD, *rows, ""])
 
 
 _SUFFIX: Final = {"counter": "_total"}
@@ -393,8 +393,9 @@ _SUFFIX: Final = {"counter": "_total"}
 def _labels(one: Metric) -> str:
     """A label's values are described only at the first metric that has this label with these values."""
     described = {label for earlier in DEFINITIONS[: DEFINITIONS.index(one)] for label in earlier.labels.items()}
-    return "; ".join(
-        f"`{name}`" if (name, bound) in described else f"`{name}`: {bound}" for name, bound in one.labels.items()
+    return "".join(
+        f"\n  - `{name}`" if (name, bound) in described else f"\n  - `{name}`: {bound}"
+        for name, bound in one.labels.items()
     )
 
 
@@ -414,7 +415,7 @@ They ignore what a series has counted before its first sample, so a server gives
 count one scrape later. This applies to requests with the header `X-Prometheus-Scrape-Timeout-Seconds`. If two scrapers
 share an address, give each its own token, so that both get the 0.
 
-A label without a description has the same values as in the row above.
+A metric's labels stand below it. A label without a description has the same values as in the metric above.
 
 ## All metrics
 """

@@ -1,4 +1,4 @@
-"""Where measured figures are published: docs/internals/performance.md, the stalls in bench/README.md, and the README.
+"""Where measured figures are published: docs/internals/performance.md, bench/README.md and the README.
 
     python -m bench.pages [docs/results]
 
@@ -31,7 +31,11 @@ from bench.reports.serf import SerfResult
 from bench.reports.serf import tables as serf_tables
 
 PAGE = "internals/performance.md"
-STALLS_PAGE = "../bench/README.md"
+BENCH_PAGE = "../bench/README.md"
+ON_BENCH_PAGE = {
+    *("make bench-wide", "make bench-serf", "make bench-replicated"),
+    *("make growth", "make bench-turns", "make bench-waits"),
+}
 CONDITIONS = "make figures"
 HEADLINE_LOADS = {
     ("a booking", 2),
@@ -82,7 +86,7 @@ def write(folder: Path) -> None:
 
 def page_of(command: str) -> str:
     """The page that shows a command's figures, relative to docs/."""
-    return STALLS_PAGE if command in ("make bench-turns", "make bench-waits") else PAGE
+    return BENCH_PAGE if command in ON_BENCH_PAGE else PAGE
 
 
 def figures_of(folder: Path) -> dict[str, str]:

@@ -138,7 +138,7 @@ def test_systemd_understands_the_units(terminal):
 
 def test_a_change_is_compared_with_the_last_commit(terminal):
     """With fewer repeats than the benchmarks make by default."""
-    (compare,) = commands("docs/internals/performance.md", "Measure a change")
+    (compare,) = commands("bench/README.md", "Measure a change")
 
     table = terminal.type(f"cd {ROOT} && {compare} --rounds 1 --seconds 0.5")
     assert "| load | after | before | etcd |" in table

@@ -1,4 +1,4 @@
-"""No actor changes what another one reads, except as the table "What actors share" in the design says.
+"""No actor changes what another one reads, except as the table in tests/shared_state.md says.
 
 The test does not inspect the runtime, the links' sockets, the node's private state, or module globals.
 """
@@ -19,9 +19,9 @@ from transport import keys
 
 def listed():
     """The table: each object or field, with the actors that may change it."""
-    section = (ROOT / "docs/internals/design.md").read_text().split("## What actors share")[1].split("\n## ")[0]
+    page = (ROOT / "tests/shared_state.md").read_text()
     table = {}
-    for objects, writers in re.findall(r"^\| (`.+) \| (.+) \| .+ \|$", section, re.MULTILINE):
+    for objects, writers in re.findall(r"^\| (`.+) \| (.+) \| .+ \|$", page, re.MULTILINE):
         for name in re.findall(r"`([A-Z][\w.]+)`", objects):
             table[name] = {*re.findall(r"`(\w+)`", writers)}
             # Callbacks and subtasks have no actor's name. That will do for a whole object, but not for one field.

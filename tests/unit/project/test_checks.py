@@ -79,7 +79,7 @@ def test_a_whole_run_refuses_uncommitted_changes(root):
 
 def test_every_suite_for_ci_is_a_stage_that_the_manual_lists():
     suites = (ROOT / "tests/suites.mk").read_text("utf-8").partition("CI_SUITES :=")[2].partition("\n")[0].split()
-    section = (ROOT / "docs/internals/testing.md").read_text("utf-8").split("\n## ")[1]
+    section = (ROOT / "tests/README.md").read_text("utf-8").split("\n## ")[1]
 
     assert {stage.name for stage in STAGES} == {"setup", "lint", "docs", "test", *suites}
     assert [stage.name for stage in STAGES if f"`{stage.name}`" not in section] == []

@@ -14,7 +14,7 @@ import pytest
 from tests.support.pages import blocks
 from tests.unit.project.sources import ROOT, name
 
-PAGES = [name(path) for path in (*ROOT.glob("*.md"), *sorted((ROOT / "docs").rglob("*.md")))]
+PAGES = [name(path) for path in (*ROOT.glob("*.md"), ROOT / "bench/README.md", *sorted((ROOT / "docs").rglob("*.md")))]
 NOT_CODE = {"text", "mermaid"}
 """The languages of sample output and of diagrams."""
 
@@ -162,7 +162,7 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Recover from a disaster": [GUIDE + "test_the_replicas_recover_from_a_disaster"],
         "The whole example": [GUIDE + "test_the_example_shows_a_booking_on_open_pages"],
     },
-    "docs/internals/performance.md": {"Measure a change": [TOOLS + "test_a_change_is_compared_with_the_last_commit"]},
+    "bench/README.md": {"Measure a change": [TOOLS + "test_a_change_is_compared_with_the_last_commit"]},
     "docs/applications/web-frameworks.md": {
         "FastAPI": [
             HOSTED + "test_four_uvicorn_workers_share_a_server_until_ctrl_c",

@@ -32,7 +32,6 @@ CLI_HEAD: Final = """\
 <!-- made by make reference -->
 
 This page lists the commands of `quorate`. Run a command with `--help` to see its text with all of its options.
-A usage line shows only the arguments.
 
 | Exit code | Meaning |
 |---|---|
@@ -82,9 +81,9 @@ key = "/etc/quorate/key"
 
 ## Server settings
 
-Each option is followed by its variable. In the file, the option is a top-level key without the leading dashes. Write
-`N` as a whole number, `SECONDS` as a number or as text, a switch as `true` or `false`, and anything else as text. A
-switch is off unless its text gives a default."""
+In the file, each option is a top-level key without the leading dashes. Write `N` as a whole number, `SECONDS` as a
+number or as text, a switch as `true` or `false`, and anything else as text. A switch is off unless its text gives a
+default."""
 SUBJECTS: Final = {
     "The server and its cluster": "name cluster-name data-dir bind advertise peer bootstrap-expect profile tag app",
     "Voters and upgrades": "max-voters min-voters dead-server-timeout max-level",

@@ -21,7 +21,7 @@ from scripts.checks import missing_stages
 
 VERSION = "transport/version.py"
 CHANGELOG = "CHANGELOG.md"
-UPGRADES = "docs/operations/upgrades.md"
+FORMATS = "tests/releases/README.md"
 RESULTS = "docs/results"
 BUILT = ("dist", "build/site")
 PROJECT_TESTS = "tests/unit/project"
@@ -45,7 +45,7 @@ def release(root: Path) -> str:
         heading = f"## {version}\n\n"
         edit(tree, CHANGELOG, f"{heading}In development.", f"{heading}Released on {datetime.now(UTC):%Y-%m-%d}.")
         # A commit cannot contain its own id, and a clone may have no tags. So `begin` fills the id in.
-        edit(tree, UPGRADES, "| in development |", "| this release |")
+        edit(tree, FORMATS, "| in development |", "| this release |")
         # The figures are measured before the release exists. Each result keeps the commit that it is of.
         for result in (tree / RESULTS).glob("*.json"):
             result.write_bytes(result.read_bytes().replace(f'"{version}.dev0"'.encode(), f'"{version}"'.encode()))
@@ -80,7 +80,7 @@ def begin(root: Path, version: str) -> None:
         set_version(tree, f"{version}.dev0")
         edit(tree, CHANGELOG, "\n## ", f"\n## {version}\n\nIn development.\n\n## ")
         released = git(tree, "log", "-1", "--format=%H", "--diff-filter=A", f"tests/releases/{last}.tar.xz")
-        edit(tree, UPGRADES, "| this release |", f"| `{released[:8]}` |")
+        edit(tree, FORMATS, "| this release |", f"| `{released[:8]}` |")
         add_column(tree, version)
         run(tree, "scripts.reference")
         made = commit(tree, f"Begin {version}", f"The tests of upgrades now run {last} as the previous release.")
@@ -90,10 +90,10 @@ def begin(root: Path, version: str) -> None:
 
 def add_column(tree: Path, version: str) -> None:
     """Add a version to the table of releases. It has the level and the formats of the last one."""
-    table = next(part for part in (tree / UPGRADES).read_text("utf-8").split("\n\n") if part.startswith("| Release |"))
+    table = next(part for part in (tree / FORMATS).read_text("utf-8").split("\n\n") if part.startswith("| Release |"))
     head, rule, commits, level, *formats = table.splitlines()
     rows = [f"{head} {version} |", f"{rule}---|", f"{commits} in development |", f"{level} {level.split()[-2]} |"]
-    edit(tree, UPGRADES, table, "\n".join(rows + [f"{row} the same |" for row in formats]))
+    edit(tree, FORMATS, table, "\n".join(rows + [f"{row} the same |" for row in formats]))
 
 
 def numbers(version: str) -> list[int]:

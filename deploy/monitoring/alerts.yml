@@ -89,7 +89,7 @@ groups:
           summary: "{{ $labels.instance }} has writes that its cluster has lost"
           description: >-
             An older copy of a data directory was put back.
-            See docs/operations/recovery.md#an-older-copy-was-put-back.
+            See docs/reference/troubleshooting.md#an-older-copy-was-put-back.
 
       - alert: QuorateReplicasDiffer
         expr: max by (job) (quorate_replicas_differ) == 1
@@ -107,7 +107,7 @@ groups:
           summary: "The store of {{ $labels.instance }} differs from the majority's"
           description: >-
             It serves nothing until a leader has resynced it.
-            See docs/operations/recovery.md#quarantine-and-resync.
+            See docs/reference/troubleshooting.md#quarantine-and-resync.
 
       - alert: QuorateStoreDiffered
         expr: quorate_replica_evidence > 0
@@ -116,7 +116,7 @@ groups:
           summary: "{{ $labels.instance }} has kept a store that differed"
           description: >-
             Test the machine's memory, then remove the evidence.
-            See docs/operations/recovery.md#quarantine-and-resync.
+            See docs/reference/troubleshooting.md#quarantine-and-resync.
 
       - alert: QuorateFrequentElections
         expr: max by (job) (changes(quorate_raft_term[15m])) > 5

@@ -2,7 +2,7 @@
 #
 #   docker build --file deploy/replicas/Dockerfile --tag bookings .
 #
-# For your own application, install Quorate with the extra s3, and copy the lines in docs/operations/deploy.md.
+# For your own application, install Quorate with the extra s3, and copy the lines in docs/operations/containers.md.
 # The command at the end of this file works only together with GUNICORN_CMD_ARGS and web_worker.py.
 # To encrypt the backups, give each replica the secret QUORATE_BACKUP_KEY_TEXT, from `quorate keys generate --text`.
 ARG BASE=python:3.15-slim

@@ -81,7 +81,7 @@ def try_recipe(folder, name, steps):
 @click.option("--recipe", "recipes", multiple=True, default=list(RECIPES), type=click.Choice(list(RECIPES)))
 @click.option("--step", "steps", multiple=True, default=list(STEPS), type=click.Choice(list(STEPS)))
 def main(folder, recipes, steps):
-    """Count failed requests and lost writes, and put them into docs/operations/deploy.md."""
+    """Count failed requests and lost writes, and put them into tests/trials.md."""
     signal(SIGTERM, default_int_handler)
     failed = []
     try:

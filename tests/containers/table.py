@@ -1,4 +1,4 @@
-"""The kept results, and the manual's table of them. A trial replaces only the results of the steps that it runs."""
+"""The kept results, and the table of them. A trial replaces only the results of the steps that it runs."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.containers.steps import STEPS, applies
 from tests.support.command import ROOT
 
 RESULTS = ROOT / "docs/results/containers.json"
-PAGE = ROOT / "docs/operations/deploy.md"
+PAGE = ROOT / "tests/trials.md"
 COLUMNS = {"kubernetes": "Without volumes", "kubernetes-volumes": "With volumes", "compose": "Compose"}
 
 
@@ -42,7 +42,7 @@ def record(recipe, step, result):
 
 
 def page():
-    """The page on deploying, with the table of the kept results."""
+    """The page on the trials, with the table of the kept results."""
     results = _kept()
 
     def cell(recipe, step):

@@ -54,12 +54,11 @@ def test_a_server_with_tls(terminal):
 def test_a_backup_by_etcdctl_is_restored(terminal, cluster):
     """A later write is undone."""
     (server,) = form(cluster, count=1).servers
-    save, check, restore = commands("docs/operations/backups.md", "Back up with etcdctl")
     server.put("stock", "3")
-    terminal.type(save)
+    terminal.type("etcdctl --endpoints 10.0.0.1:2379 snapshot save store.backup")
     server.put("stock", "0")
 
-    terminal.type(check, restore)
+    terminal.type("quorate check store.backup", "quorate restore store.backup --replace --address 10.0.0.1:7946")
 
     assert server.get("stock") == b"3"
 
@@ -88,8 +87,8 @@ def timer_units(folder):
 
 
 def backup_unit(folder):
-    """Write the backup's unit and the drop-in of docs/operations/deploy.md into the folder; returns both."""
-    (drop_in,) = blocks("docs/operations/deploy.md", "Back up on a schedule")
+    """Write the backup's unit and the drop-in of docs/operations/servers.md into the folder; returns both."""
+    (drop_in,) = blocks("docs/operations/servers.md", "Back up on a schedule")
     unit = (ROOT / "deploy/systemd/quorate-backup.service").read_text().replace("/opt/quorate/bin", str(BIN))
     override = drop_in.text.replace("/mnt/backups", str(folder / "backups"))
     (folder / "quorate-backup.service").write_text(unit)

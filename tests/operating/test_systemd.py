@@ -1,4 +1,4 @@
-"""The lines of docs/operations/deploy.md on hosts that boot a real systemd, and have only the wheel."""
+"""The lines of docs/operations/servers.md on hosts that boot a real systemd, and have only the wheel."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ def test_three_hosts(boot):
     """They found a cluster, restart one by one, reboot, and one leaves."""
     one, two, three = machines = [boot(name) for name in ("one", "two", "three")]
     key = one.sh("quorate keys generate cluster.key >/dev/null; cat cluster.key")
-    page = (ROOT / "docs/operations/deploy.md").read_text("utf-8")
+    page = (ROOT / "docs/operations/servers.md").read_text("utf-8")
     lines = "\n".join(re.findall(r"^\$ sudo (.*(?:install-service|systemctl).*)", page, re.MULTILINE))
     for machine in machines:
         (machine.files / "cluster.key").write_text(key)

@@ -69,7 +69,7 @@ def test_it_replaces_the_distribution_called_quorate(removes_first, wheel, tmp_p
     [
         ("README.md", "zmq"),
         ("docs/start/tutorial.md", "fastapi.testclient, uvicorn, pytest"),
-        ("docs/operations/deploy.md", "hpack"),
+        ("docs/operations/servers.md", "hpack"),
     ],
 )
 def test_the_install_line_of_a_page_brings_the_modules_it_needs(page, modules, source, tmp_path):

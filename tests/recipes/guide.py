@@ -56,12 +56,12 @@ class Replicas(Reader):
         self._starts = [f"env {variables} {line}" for line in (one, two, three)]
 
     def deploy(self):
-        """From now on, start the replicas with the Dockerfile of the deploy page, and with new disks.
+        """From now on, start the replicas with the Dockerfile of the page on containers, and with new disks.
 
         Only its addresses, its key and its bucket are replaced. The application is asked at 127.0.0.2, because a web
         server that listens only on 127.0.0.1 does not answer there.
         """
-        dockerfile = blocks("docs/operations/deploy.md")[0].text
+        dockerfile = blocks("docs/operations/containers.md")[0].text
         variables = " ".join(re.findall(r"^ENV (.+)", dockerfile, re.MULTILINE))
         command = shlex.join(json.loads(dockerfile.partition("\nCMD ")[2]))
         peers = " ".join(f"127.0.0.1:{port}" for port in self.ports)

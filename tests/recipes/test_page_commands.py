@@ -36,7 +36,7 @@ def test_the_demo(terminal, cluster):
 
 def test_three_hosts_found_one_cluster(cluster, tmp_path):
     """Each runs the same line with its own address."""
-    (start,) = commands("docs/operations/deploy.md", "Servers without an application")
+    (start,) = commands("docs/operations/servers.md", "Start three servers")
     hosts = [Terminal(tmp_path / name, cluster) for name in "abc"]
     hosts[0].type("quorate keys generate cluster.key", "cp cluster.key ../b", "cp cluster.key ../c")
     with ExitStack() as stack:
@@ -131,7 +131,8 @@ def test_a_shell_and_http_attach_keys_to_a_lease(terminal, cluster):
 
 def test_a_recovery_is_undone_and_made_again_with_two_survivors(cluster, tmp_path):
     """One of them has a new address."""
-    alone, together = commands("docs/operations/recovery.md", "Recover a stopped server")
+    (alone,) = commands("docs/operations/recovery.md", "Recover a stopped server")
+    together = f"{alone} --server s1 --server s2=10.0.0.5:7946"
     (undo,) = commands("docs/operations/recovery.md", "Undo a recovery")
     lost, one, two = (cluster.add() for _ in range(3))
     terminals = [Terminal(tmp_path / server.name, cluster) for server in (one, two)]

@@ -53,7 +53,7 @@ def _check_log(host: Host) -> None:
 @pytest.mark.parametrize("options", [[], pytest.param(["--preload"], marks=pytest.mark.long)], ids=["sole", "preload"])
 def test_gunicorn_scales_and_reloads_with_one_closed_server(host: Host, options: list[str]) -> None:
     """The key closes HTTP, and the workers need no set-up for it."""
-    (line,) = re.findall(r"```sh\n(.*?)```", (ROOT / "docs/operations/deploy.md").read_text(), re.DOTALL)
+    (line,) = re.findall(r"```sh\n(.*?)```", (ROOT / "docs/operations/run.md").read_text(), re.DOTALL)
     key, http = host.folder / "key", free_ports(1)
     assert typed("keys", "generate", str(key)).code == 0
     host.variables |= {"QUORATE_KEY": key.name, "QUORATE_HTTP": f"127.0.0.1:{http}"}

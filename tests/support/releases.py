@@ -54,8 +54,8 @@ def unpack(folder: Path, release: str = RELEASE) -> dict[str, Any]:
 
 
 def level_of(release: str) -> int:
-    """The highest level that a release knows, by the manual's table. Not every release brings one."""
-    levels = (ROOT / "docs/operations/upgrades.md").read_text("utf-8").partition("| highest level |")[2].split("|")
+    """The highest level that a release knows, by the table of formats. Not every release brings one."""
+    levels = (ROOT / "tests/releases/README.md").read_text("utf-8").partition("| highest level |")[2].split("|")
     return int(levels[list(RECORDED).index(release)])
 
 

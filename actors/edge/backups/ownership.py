@@ -105,7 +105,7 @@ ASKING_TICK_S: Final = 0.05
 
 
 class OwnershipState(StrEnum):
-    """How a cluster stands at its target, as one server knows it.  docs/operations/recovery.md has the same table."""
+    """How a cluster stands at its target, as one server knows it.  docs/reference/troubleshooting.md lists them."""
 
     WAITING = "waiting"
     """The server has no cluster yet."""

@@ -29,7 +29,7 @@ HINT_FILE: Final = "applying"
 WAY_OUT: Final = (
     "Every server applies that entry, even after a restart. Change the class so that it returns a result for the "
     "command, and restart each server with the new code "
-    f"({MANUAL}/operations/recovery.md#a-command-hangs-or-ends-the-process)"
+    f"({MANUAL}/reference/troubleshooting.md#a-command-hangs-or-ends-the-process)"
 )
 _HINT: Final = b"%20d\n"
 """The width is fixed, so that each write replaces the whole content of the file."""

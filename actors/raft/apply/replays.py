@@ -81,7 +81,7 @@ class Replays:
         self._pause_s = 0.0 if is_progress else min(max(2 * self._pause_s, FIRST_PAUSE_S), PAUSE_MAX_S)
         if self._pause_s:
             plan += f", and tries the entry again in {self._pause_s:g} s. Remove the cause: "
-            plan += f"see {MANUAL}/operations/recovery.md#an-entry-cannot-be-applied"
+            plan += f"see {MANUAL}/reference/troubleshooting.md#an-entry-cannot-be-applied"
         self.index, self._furthest = error.index, max(error.index, self._furthest)
         self._why, self._failed_at, self.retry_at = str(error), now, now + self._pause_s
         return f"{error}: {plan}"

@@ -48,7 +48,7 @@ def test_a_mistake_is_taken_back_and_so_is_that_restore(cluster, target):
     server.put("seat", "Ann")
     before = shipped(server)
     ours = {"s3://acme/shop": str(target), "2026-03-01 14:05 UTC": before}
-    lines = commands("docs/operations/recovery.md#Restore the store to an earlier time")
+    lines = commands("docs/operations/restore.md#Restore the store to an earlier time")
     check, restore = ([ours.get(word, word) for word in shlex.split(line)[1:]] for line in lines)
     assert "can restore" in run(*check).out
     server.put("seat", "nobody")

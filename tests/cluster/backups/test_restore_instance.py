@@ -108,7 +108,7 @@ def test_one_tenant_goes_back_and_forth_as_the_manual_says(server, client, targe
     other.open("kept")
     revision = client.kv.list(limit=1).revision
     ours = {"s3://acme/shop": str(target), "10min ago": before}
-    (line,) = commands("docs/operations/backups.md#Restore one instance")
+    (line,) = commands("docs/operations/restore.md#Restore one instance")
     done = server.cli(*(ours.get(word, word) for word in shlex.split(line)[1:]), *PATIENTLY)
     assert (done.code, "warning" in done.err) == (0, False), done
     assert (acme.titles(), other.titles()) == (["printer"], ["kept"])

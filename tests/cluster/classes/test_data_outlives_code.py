@@ -104,7 +104,7 @@ class Replicas:
         return done.out
 
     def erase(self, email):
-        """As docs/operations/backups.md says; returns the number of rows."""
+        """As docs/operations/erase.md says; returns the number of rows."""
         keys = [json.loads(line)["key"] for line in self.quorate("export", "-").splitlines() if email in line]
         for key in keys:
             self.quorate("kv", "delete", key)

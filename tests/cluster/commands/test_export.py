@@ -455,13 +455,13 @@ def test_the_pages_undo_ask_and_erase(cluster, tmp_path):
         shop.change(lambda it: it.users.clear())
         set_emails(shop, {2: "wrong"})
         shipped(server)
-        terminal.type(*(changed(line, ours) for line in commands("docs/operations/recovery.md#Undo a mistake")))
+        terminal.type(*(changed(line, ours) for line in commands("docs/operations/restore.md#Undo a mistake")))
         assert shop.emails() == emails
         sql = commands("docs/operations/export.md#Query with SQL, or leave Quorate")
         assert terminal.type(*sql[:2]).strip() == "red|4"
         terminal.type(*sql[2:])
         assert "default,2,bob,red" in (terminal.folder / "users.csv").read_text()
-        search, delete, compact = commands("docs/operations/backups.md#Erase a person")
+        search, delete, compact = commands("docs/operations/erase.md")
         assert delete.split()[-1] in terminal.type(search)
         terminal.type(delete, compact)
         assert "ann@" not in server.cli("export", "-").out

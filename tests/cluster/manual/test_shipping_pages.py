@@ -26,7 +26,7 @@ def test_a_booking_outlasts_its_disk_and_reaches_a_worker_and_staging(cluster, t
     make_key, start = lines("operations/backups.md", "Back up")
     (check,) = lines("operations/backups.md#Check the backups")
     client_only, work = lines("operations/deploy.md#Workers and tasks")
-    *settings, export, import_ = lines("operations/deploy.md#Set up staging")
+    *settings, export, import_ = lines("operations/staging.md")
     production.type("mkdir shop staging", "QUORATE_DATA_DIR=disk QUORATE_CLUSTER_NAME=production", make_key)
     staging.type("QUORATE_DATA_DIR=other QUORATE_BIND=10.0.0.2:7946 QUORATE_ADDRESS=10.0.0.2:7946", *settings)
 

@@ -57,6 +57,7 @@ OPTIONS_OF_OTHERS |= {"--timeout-graceful-shutdown", "--limit-max-requests"}  # 
 OPTIONS_OF_OTHERS |= {"--delete-emptydir-data"}  # kubectl
 OPTIONS_OF_OTHERS |= {"--sample"}  # pytest, by tests/conftest.py
 OPTIONS_OF_OTHERS |= {"--atomic"}  # git push
+OPTIONS_OF_OTHERS |= {"--system"}  # useradd
 
 
 @pytest.mark.parametrize(("page", "line"), LINES)
@@ -67,7 +68,8 @@ def test_a_command_line_is_understood(page: str, line: str, tmp_path: Path, monk
     Path("backup.key").touch(0o600)
     Path("backup.key").write_text(generate())
     command: click.Command = root
-    context = root.make_context("cli.py", shlex.split(line.replace("$lease", "7"), comments=True))
+    line = line.replace("$lease", "7").replace("$QUORATE_BACKUP_TO", "s3://acme/shop")
+    context = root.make_context("cli.py", shlex.split(line, comments=True))
     while isinstance(command, click.Group):
         name, found, rest = command.resolve_command(context, [*context._protected_args, *context.args])
         assert found is not None

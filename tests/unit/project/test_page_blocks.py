@@ -56,6 +56,7 @@ SHOWN_SQL = "recipes/test_move_a_table_in.py::test_postgres_gives_the_answers_of
 IN_MEMORY = "unit/quorate/test_memory.py::test_the_manuals_tests_pass_without_sockets_or_files"
 WHOLE_PATH = GUIDE + "test_the_application_is_tested_replicated_and_deployed"
 ONE_HOST = GUIDE + "test_one_host_books_sends_mail_and_restarts_with_version_2"
+THREE_HOSTS = "recipes/test_deploy_page.py::test_three_hosts_are_checked_restored_and_updated"
 GUNICORN = HOSTED + "test_gunicorn_recycles_workers_and_the_server_stays"
 
 # For each page and heading, one entry for each block: a test under tests/, or a reason.
@@ -83,30 +84,31 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
     "docs/operations/backups.md": {
         "Back up": [SHIPPING],
         "Check the backups": [SHIPPING],
-        "Erase a person": [EXPORTS],
         "Back up and restore": [OPERATORS],
-        "Restore one instance": [
-            "cluster/backups/test_restore_instance.py::test_one_tenant_goes_back_and_forth_as_the_manual_says"
-        ],
         "Back up without a quorum": [SURVIVOR],
-        "Back up with etcdctl": [TOOLS + "test_a_backup_by_etcdctl_is_restored"],
     },
     "docs/operations/recovery.md": {
         "Choose a store when replicas differ": [
             "cluster/core/test_replicas.py::test_a_replacement_outvotes_nobody_and_an_operator_decides"
         ],
-        "Restore the store to an earlier time": [
-            "cluster/backups/test_restore_at.py::test_a_mistake_is_taken_back_and_so_is_that_restore"
-        ],
         "Recover after losing all disks": [SHIPPING],
+        "Find the repair": [OPERATORS],
+        "Recover a running server": [SURVIVOR],
+        "Recover a stopped server": [RECOVERY],
+        "Undo a recovery": [RECOVERY],
+    },
+    "docs/operations/restore.md": {
         "Undo a mistake": [EXPORTS],
         "Bring parents back first": [EXPORTS],
         "Take back wrong values": [EXPORTS],
-        "Find the repair": [OPERATORS],
-        "Recover a running server": [SURVIVOR],
-        "Recover a stopped server": [RECOVERY] * 2,
-        "Undo a recovery": [RECOVERY],
+        "Restore the store to an earlier time": [
+            "cluster/backups/test_restore_at.py::test_a_mistake_is_taken_back_and_so_is_that_restore"
+        ],
+        "Restore one instance": [
+            "cluster/backups/test_restore_instance.py::test_one_tenant_goes_back_and_forth_as_the_manual_says"
+        ],
     },
+    "docs/operations/erase.md": {"Erase a person": [EXPORTS]},
     "docs/operations/export.md": {
         "Query with SQL, or leave Quorate": [EXPORTS],
         "Leave Quorate": [EXPORTS],
@@ -189,15 +191,21 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Run a command on an event": [EVENTS],
     },
     "docs/operations/deploy.md": {
-        "Deploy a release, and roll it back": [SHIPPING],
-        "Set up staging": [SHIPPING],
-        "Copy production's data": [SHIPPING],
-        # make replicas runs the Dockerfile's lines.
-        "Deploy": [WHOLE_PATH],
+        "Make the keys and the settings": [THREE_HOSTS] * 2,
+        "Start the replicas": [f"{THREE_HOSTS} recipes/test_deploy_page.py::test_systemd_understands_the_unit"],
+        "Check the cluster and its backups": [THREE_HOSTS] * 2,
+        "Deploy a release, and roll it back": [THREE_HOSTS],
         "Workers and tasks": [SHIPPING] * 2,
         "A task or a console": [SHIPPING],
-        "`quorate run`": ["recipes/test_run.py::test_gunicorn_scales_and_reloads_with_one_closed_server"],
-        "Servers without an application": [COMMANDS + "test_three_hosts_found_one_cluster"],
+    },
+    # make replicas runs the Dockerfile's lines.
+    "docs/operations/containers.md": {"Run in containers": [WHOLE_PATH]},
+    "docs/operations/run.md": {
+        "Start and stop a replica": ["recipes/test_run.py::test_gunicorn_scales_and_reloads_with_one_closed_server"],
+    },
+    "docs/operations/staging.md": {"Set up staging": [SHIPPING], "Copy production's data": [SHIPPING]},
+    "docs/operations/servers.md": {
+        "Start three servers": [COMMANDS + "test_three_hosts_found_one_cluster"],
         "systemd": [f"{INSTALL} operating/test_systemd.py::test_three_hosts"],
         "Back up on a schedule": [TOOLS + "test_the_drop_in_moves_backups_to_another_folder"],
         "Containers": [

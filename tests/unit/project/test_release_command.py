@@ -7,7 +7,7 @@ import pytest
 from click import ClickException
 
 from scripts import checks, release
-from scripts.release import CHANGELOG, UPGRADES, VERSION, begin, commit, git, version_of
+from scripts.release import CHANGELOG, FORMATS, VERSION, begin, commit, git, version_of
 from tests.support import releases
 from tests.unit.project.sources import ROOT
 
@@ -31,9 +31,10 @@ def root(tmp_path, monkeypatch):
     monkeypatch.setattr(release, "run", leave_files)
     monkeypatch.setattr(checks, "STAGES", [checks.Stage("test")])
     root = tmp_path / "checkout"
-    for file in (CHANGELOG, UPGRADES, VERSION, ".gitignore"):
+    for file in (CHANGELOG, FORMATS, VERSION, ".gitignore"):
         (root / file).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(ROOT / file, root / file)
+    (root / "docs").mkdir()
     if ".dev" not in version_of(root):
         leave_files(root, "tests.releases.make", f"tests/releases/{version_of(root)}.tar.xz")
     (root / "Makefile").write_text("test:\n")
@@ -66,7 +67,7 @@ def test_a_release_is_made_once_and_found_without_its_tag(root, tmp_path, monkey
             begin(root, version)
 
     begin(root, "9.10.0")
-    assert f"| `{made[:8]}` | in development |" in (root / UPGRADES).read_text("utf-8")
+    assert f"| `{made[:8]}` | in development |" in (root / FORMATS).read_text("utf-8")
     git(tmp_path, "clone", "--no-tags", "--depth=1", root.as_uri(), "clone")
     monkeypatch.setattr(releases, "ROOT", tmp_path / "clone")
     with pytest.raises(pytest.skip.Exception, match="unshallow"):

@@ -19,7 +19,7 @@ from transport.spelling import truth
 
 def test_the_page_shows_the_last_lines_of_the_dockerfile() -> None:
     """They have all of its settings for Quorate. tests/recipes/test_guide.py runs their command."""
-    (shown,) = (block.text for block in blocks("docs/operations/deploy.md") if block.language == "dockerfile")
+    (shown,) = (block.text for block in blocks("docs/operations/containers.md") if block.language == "dockerfile")
     settings = shown.partition("\nCMD ")[0]
 
     assert (RECIPES / "Dockerfile").read_text("utf-8").rpartition("\nCMD ")[0].endswith(settings)

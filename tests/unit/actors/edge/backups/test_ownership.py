@@ -43,7 +43,8 @@ def finds(core, lease, seconds, me=ME):
 
 
 def test_the_manual_lists_each_state_and_whether_it_serves():
-    table = (ROOT / "docs/operations/recovery.md").read_text().split("| State | When | Serves |")[1].split("\n\n")[0]
+    page = (ROOT / "docs/reference/troubleshooting.md").read_text()
+    table = page.split("| State | When | Serves |")[1].split("\n\n")[0]
     rows = re.findall(r"^\| `?([^|`]+)`? \|[^|]+\| (\w+)", table, re.MULTILINE)
     assert rows == [(state.value, "yes" if state.serves else "no") for state in OwnershipState]
 

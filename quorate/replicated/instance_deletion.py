@@ -17,9 +17,10 @@ from typing import Final, TypeAlias
 from quorate.bookmarks import doubt_bookmarks
 from quorate.client import Client
 from quorate.errors import LeaseLost
+from quorate.internals import cluster_id_of
 from quorate.memory import AsyncMemoryClient, MemoryClient, memory_of
 from quorate.replicated.calls.call import Invocation
-from quorate.replicated.calls.fence import FENCE, ClaimFence, needs_cluster_id
+from quorate.replicated.calls.fence import FENCE, ClaimFence, Fence, needs_cluster_id
 from quorate.replicated.calls.guards import CLAIM_LOST, LOCK_LOST, Guard
 from quorate.replicated.classes import Replicated, backend_of
 from quorate.replicated.instances import refuse_in_method
@@ -35,6 +36,7 @@ from transport.util.decoding import Decode, decoder
 _Answer: TypeAlias = etcd.DeleteStep | etcd.Refusal | Failed | Answered
 _decode_step: Decode[_Answer] = decoder(_Answer)
 _UNKNOWN: Final = UNKNOWN_TAG.format(FencedDelete.__struct_config__.tag)
+_OWN_DELETE_PAUSE_S: Final = 0.01
 
 
 class _DeleteInstance:
@@ -47,7 +49,8 @@ class _DeleteInstance:
     Only the counters of `Table.add` and the last ids of topics are kept, so that no key or id is handed out twice.
 
     Inside a lock, a singleton or a job that has been lost, it raises LeaseLost and deletes nothing. A job that has
-    deleted its own instance can still delete others, but it can no longer call methods.
+    deleted its own instance can still delete others, but it can no longer call methods. If it deletes its own instance
+    on a thread that it has started, it must do so last.
     """
 
     def __call__(self, instance: Replicated) -> None:
@@ -121,12 +124,13 @@ class _Deletion:
         """Whether the cluster may know `FencedDelete`."""
         self._has_asked = False
         """For a cluster that does not, whether it has confirmed the guards since the last delete."""
+        self._fence = FENCE.get()
         self._own_job: ClaimFence | None = None
         """The job that has made this call, if its claim is among the instance's keys."""
 
     def find_guards(self) -> None:
         """Note the caller's locks and claim, or raise LeaseLost if it already knows that one of them is lost."""
-        fence, context = FENCE.get(), copy_context()
+        fence, context = self._fence, copy_context()
         if isinstance(fence, ClaimFence):
             if fence.has_deleted_claim:
                 fence.check()  # The job's time limit still applies, and so do its locks.
@@ -143,13 +147,28 @@ class _Deletion:
             return True
         return isinstance(job.client, AsyncMemoryClient) and memory_of(job.client) is memory_of(self.client)
 
+    def _applies(self, guard: Guard) -> bool:
+        """Whether the servers still have to check a guard. A lock that was released guards nothing."""
+        fence = self._fence
+        if fence is None or guard.key != fence.guard.key:
+            return guard.applies is None or guard.applies()
+        if isinstance(fence, ClaimFence) and fence.has_deleted_claim:
+            return False
+        return not self._is_elsewhere(fence)
+
+    def _is_elsewhere(self, fence: Fence) -> bool:
+        """Whether a fence is known to be in another cluster. A new client learns that from its first answer."""
+        is_in_memory = isinstance(self.client, MemoryClient | AsyncMemoryClient)
+        if is_in_memory or not isinstance(fence.client, Client) or isinstance(fence.client, AsyncMemoryClient):
+            return False
+        return len({cluster_id_of(self.client), cluster_id_of(fence.client)} - {""}) > 1
+
     def command(self) -> bytes:
-        # A job may delete its own instance, and with it its claim. And a lock that was released guards nothing.
+        # A job may delete its own instance, and with it its claim.
         self._guards = [
             guard
             for guard in self._guards
-            if (guard.applies is None or guard.applies())
-            and not (self._has_begun and guard.key.startswith(self.backend.prefix))
+            if self._applies(guard) and not (self._has_begun and guard.key.startswith(self.backend.prefix))
         ]
         when = [guard.comparison for guard in self._guards]
         if not when or self._has_asked or self._start == self._end:
@@ -163,9 +182,13 @@ class _Deletion:
         step = _decode_step(answer)
         self._has_asked = isinstance(step, Answered) and step.succeeded
         if isinstance(step, Answered):
-            if not step.succeeded and all(guard.applies is None or guard.applies() for guard in self._guards):
-                raise LeaseLost(CLAIM_LOST if self._guards[0].revision is None else LOCK_LOST)
-            return
+            if step.succeeded or not all(map(self._applies, self._guards)):
+                return
+            # The job may be deleting its own instance beside this one. That answer tells whether it had its claim.
+            if isinstance(self._fence, ClaimFence) and self._fence.is_deleting_claim and not self._own_job:
+                self.pause_s = _OWN_DELETE_PAUSE_S
+                return
+            raise LeaseLost(CLAIM_LOST if self._guards[0].revision is None else LOCK_LOST)
         if not isinstance(step, etcd.DeleteStep):
             raise Refused(f"cannot delete the instance: {step.message}")
         # `step.next` is the key from which to go on, or empty if the current range is gone.
@@ -173,7 +196,8 @@ class _Deletion:
             self.pause_s = step.pause_s(self._start, time.monotonic() - self._called_at)
             return
         is_sweeping_data = not self._has_begun and step.next == self._end
-        if self._own_job and step.next in (b"", self._end):  # All data is gone, or the servers will see to that.
+        is_data_gone = step.next in (b"", self._end)  # Or the servers will see to that.
+        if is_data_gone and self._own_job and not self._is_elsewhere(self._own_job):
             self._own_job.has_deleted_claim = True
         if is_sweeping_data:
             empty_range = self._end, self._end

@@ -21,7 +21,7 @@ from quorate import (
     transaction,
 )
 from quorate.replicated.calls.fence import current_guard
-from quorate.testing import MemoryClient
+from quorate.testing import MemoryClient, Servers
 from tests.cluster.harness import generate
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -155,6 +155,42 @@ def test_a_renewal_does_not_cancel_a_job_that_has_deleted_its_own_instance(clust
         run_command(own, lambda self: self.jobs.append(1))
         asyncio.run(main(address))
         assert size(own) == size(second) == 0
+
+
+def test_a_job_deletes_its_own_instance_and_another_at_once(cluster):
+    async def main(address):
+        async with Client(address, timeout_s=60) as client:
+            own, second, outcomes = Tenant.on(client, "own"), Tenant.on(client, "second"), asyncio.Queue()
+
+            async def handle(_):
+                both = delete_instance.aio(own), delete_instance.aio(second)
+                outcomes.put_nowait(await asyncio.gather(*both, return_exceptions=True))
+
+            async with consume(own.jobs, handle):
+                return await asyncio.wait_for(outcomes.get(), 30)
+
+    with SyncClient(address := cluster.form(1).leader().address, timeout_s=60) as client:
+        own, second = filled(client, "own"), filled(client, "second")
+        run_command(own, lambda self: self.jobs.append(1))
+        assert asyncio.run(main(address)) == [None, None]
+        assert size(own) == size(second) == 0
+
+
+def test_a_job_deletes_its_namesake_in_another_cluster_and_keeps_its_fence(cluster):
+    with Servers() as other, SyncClient(cluster.form(1).leader().address, timeout_s=60) as client:
+        with SyncClient(*other.addresses, timeout_s=60) as filler:
+            filled(filler, "own")
+        spared = filled(client, "spared")
+
+        with SyncClient(*other.addresses, timeout_s=60) as elsewhere:
+
+            def delete_namesake_and_lose_claim():
+                delete_instance(Tenant.on(elsewhere, "own"))
+                client.kv.delete(current_guard().key)
+                delete_instance(spared)
+
+            assert isinstance(outcome_in_job(filled(client, "own"), delete_namesake_and_lose_claim), LeaseLost)
+            assert (size(Tenant.on(elsewhere, "own")), size(spared)) == (0, 1)
 
 
 def test_a_signals_handler_may_write_while_it_interrupts_a_block(cluster):

@@ -37,7 +37,7 @@ fails, the error tells you whether it may have been applied:
 | `context deadline exceeded`, at the call's [deadline](../operations/etcd.md#deadlines) | 4 | may have been applied |
 
 If the server uses [tokens](../operations/security.md), send your token in the `Authorization` header. The
-*needs* column shows which rights the token must have. A plain `read` or `write` is for the keys in the request.
+*needs* column shows which rights the token must have.
 
 | path | needs | response |
 |---|---|---|
@@ -45,10 +45,7 @@ If the server uses [tokens](../operations/security.md), send your token in the `
 | `GET /health` | no token | 200 if the server is ready, otherwise 503; `?serializable=true` needs no leader |
 | `GET /metrics` | any token | [Quorate's metrics](metrics.md) |
 
-## Supported methods
-
-A put, a delete and a compaction are applied only once, even if the leader changes during the call."""
-SAID_IN_HEAD: Final = "The write is applied only once, even if the leader changes during the call."
+## Supported methods"""
 REFUSED_HEAD: Final = """\
 ## Refused methods
 
@@ -76,9 +73,8 @@ def _row(method: Rpc) -> str:
     name = method.name + " (stream)" * (method.kind is not MethodKind.UNARY)
     request = ", ".join(f"`{one.name}`" for one in fields(method.request))
     service, _, handler = method.handler.partition(".")
-    notes = " ".join(getattr(_SERVICES[service], handler).__doc__.split()).removesuffix(SAID_IN_HEAD)
-    needs = method.needs.value.removesuffix(" for the keys")
-    return f"| {name} | `{method.paths[0]}` | {request} | {needs} | {notes} |"
+    notes = " ".join(getattr(_SERVICES[service], handler).__doc__.split())
+    return f"| {name} | `{method.paths[0]}` | {request} | {method.needs.value} | {notes} |"
 
 
 def _refusals() -> Iterator[str]:

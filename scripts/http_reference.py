@@ -24,9 +24,7 @@ an OpenAPI document from `GET /v1/openapi.json`, which also says which status co
   (see [tokens](../operations/security.md#tokens-for-http)).
 - Responses have `Cache-Control: no-store`. To find out whether a key has changed, send its ETag in `If-None-Match`.
 - If a write has a condition or range that the server does not support, such as `If-Unmodified-Since` or
-  `Content-Range`, the server rejects it with 400 rather than ignoring the header.
-- The paths under `/v1/replicated` answer from this server's own copy, and include only what the caller may read."""
-SAID_IN_HEAD: Final = " The result comes from this server's own copy, and includes only what the caller may read."
+  `Content-Range`, the server rejects it with 400 rather than ignoring the header."""
 REPORTS: Final = {
     "/v1/info": (
         "`{agent, event_handlers, runtime, gossip, seeking, counters, raft, tags}`, which are the sections of "
@@ -101,7 +99,7 @@ def _section(title: str, operation: dict[str, Any], parameters: list[str], repor
     example = body["content"].get("application/json", {}).get("example") if body else None
     return [
         f"## `{title}`",
-        operation["summary"].removesuffix(SAID_IN_HEAD),
+        operation["summary"],
         *parameters,
         f"Request body: {_shapes(body['content'])}. {body.get('description', '')}".rstrip() if body else "",
         f"```json\n{_lines(example)}\n```" if example else "",

@@ -550,8 +550,8 @@ def _check_vacated(me: Claimant, found: OwnershipLease, location: str, *, is_sta
         if found.leaderless_s:
             raise MustWaitError(
                 f"cluster {_shown(found.cluster_id)} holds the ownership lease at {location}, and a server with its "
-                "data was recently running without a leader. If this continues, run `health` on that server, which "
-                "tells you when to run `recover`"
+                "data was recently running without a leader. If that server is gone, this wait ends by itself. "
+                "Otherwise run `health` on it, which tells you when to run `recover`"
             )
         joining = "empty this server's data directory to join it" if me.term else "let this server reach it"
         raise MustWaitError(

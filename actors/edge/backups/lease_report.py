@@ -67,7 +67,9 @@ class LeaseReport:
         The line about the restore is kept if the leader sends none, because a later leader may not know of it.
         """
         restored = escaped(status.restored) or self.latest.restored
-        self._note(replace(status, error=escaped(status.error), restored=restored, warning=escaped(status.warning)))
+        shown = replace(status, error=escaped(status.error), restored=restored, warning=escaped(status.warning))
+        # A founder that has restarted hears the line again, perhaps days later, and must not seem to restore anything.
+        self._note(shown, preface="when this cluster was founded, its leader ")
         self._progress.show(now, next(iter(status.progress), None))
         self._current_until = now + self._stale_s
 
@@ -150,11 +152,11 @@ class LeaseReport:
             if peer.id != self._server_id and now < self._tells_until
         }
 
-    def _note(self, status: OwnershipStatus) -> None:
+    def _note(self, status: OwnershipStatus, preface: str = "") -> None:
         if status.error and status.error != self.latest.error:
             _log.warning("%s", status.error)
         if status.warning and status.warning != self.latest.warning:
             _log.warning("%s", status.warning)
         if status.restored != self.latest.restored:
-            _log.log(logging.INFO if status.is_whole else logging.WARNING, "%s", status.restored)
+            _log.log(logging.INFO if status.is_whole else logging.WARNING, "%s%s", preface, status.restored)
         self.latest = status

@@ -57,7 +57,7 @@ OPTIONS_OF_OTHERS |= {"--timeout-graceful-shutdown", "--limit-max-requests"}  # 
 OPTIONS_OF_OTHERS |= {"--delete-emptydir-data"}  # kubectl
 OPTIONS_OF_OTHERS |= {"--sample"}  # pytest, by tests/conftest.py
 OPTIONS_OF_OTHERS |= {"--atomic"}  # git push
-OPTIONS_OF_OTHERS |= {"--system", "--create-home"}  # useradd
+OPTIONS_OF_OTHERS |= {"--system", "--create-home", "--uid"}  # useradd
 
 
 @pytest.mark.parametrize(("page", "line"), LINES)

@@ -46,8 +46,8 @@ SHOWN_MAX: Final = 3
 """At most so many servers are named."""
 
 _ADVICE: Final = (
-    "start the missing servers with their data directories, or, if a majority is permanently lost, run `recover "
-    "--address`"
+    "start the missing servers with their data directories, or, if a majority is permanently lost, run `quorate "
+    "recover` with a survivor's --address"
 )
 _ADVICE_TO_WAIT: Final = (
     "--auto-recover will restore the cluster if the missing servers are replaced or leave the DNS name; after a few "

@@ -158,3 +158,11 @@ def test_founders_take_a_cluster_for_replaced_only_once_its_successor_has_served
 
 def test_founders_claim_no_succession_before_they_have_restored():
     assert succession_of(replace(SUCCESSOR, restoring=True), "there") is None
+
+
+def test_a_restarted_founder_does_not_report_an_old_restore_as_its_own(caplog):
+    report = LeaseReport("me", "there", 30)
+    for now in (0, 1):
+        report.heard(OwnershipStatus(restored="restored 3 keys"), now)
+
+    assert caplog.messages == ["when this cluster was founded, its leader restored 3 keys"]

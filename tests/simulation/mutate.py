@@ -121,6 +121,8 @@ class _Failure:
 def _run_story(task: tuple[Mutation, bool]) -> int:
     one, is_mutated = task
     arguments = ["-q", "-x", "-m", "", "-p", "no:cacheprovider", f"tests/unit/{one.story}"]
+    # The parent process may have imported pytest's plugins, whose own assertions do not matter here.
+    arguments += ["-W", "ignore::pytest.PytestAssertRewriteWarning"]
     failure = _Failure()
     with redirect_stdout(StringIO()), redirect_stderr(StringIO()), one.apply() if is_mutated else nullcontext():
         code = pytest.main(arguments, plugins=[failure])

@@ -17,10 +17,9 @@ from typing import Final, TypeAlias
 from quorate.bookmarks import doubt_bookmarks
 from quorate.client import Client
 from quorate.errors import LeaseLost
-from quorate.internals import cluster_id_of
 from quorate.memory import AsyncMemoryClient, MemoryClient, memory_of
 from quorate.replicated.calls.call import Invocation
-from quorate.replicated.calls.fence import FENCE, ClaimFence, Fence, needs_cluster_id
+from quorate.replicated.calls.fence import FENCE, ClaimFence, needs_cluster_id
 from quorate.replicated.calls.guards import CLAIM_LOST, LOCK_LOST, Guard
 from quorate.replicated.classes import Replicated, backend_of
 from quorate.replicated.instances import refuse_in_method
@@ -37,6 +36,8 @@ _Answer: TypeAlias = etcd.DeleteStep | etcd.Refusal | Failed | Answered
 _decode_step: Decode[_Answer] = decoder(_Answer)
 _UNKNOWN: Final = UNKNOWN_TAG.format(FencedDelete.__struct_config__.tag)
 _OWN_DELETE_PAUSE_S: Final = 0.01
+_OWN_DELETE_WAIT_S: Final = 5.0
+"""The wait for a job's own delete has to end, because a blocking caller may be holding up that delete's event loop."""
 
 
 class _DeleteInstance:
@@ -124,14 +125,14 @@ class _Deletion:
         """Whether the cluster may know `FencedDelete`."""
         self._has_asked = False
         """For a cluster that does not, whether it has confirmed the guards since the last delete."""
-        self._fence = FENCE.get()
+        self._job = fence if isinstance(fence := FENCE.get(), ClaimFence) else None
         self._own_job: ClaimFence | None = None
         """The job that has made this call, if its claim is among the instance's keys."""
 
     def find_guards(self) -> None:
         """Note the caller's locks and claim, or raise LeaseLost if it already knows that one of them is lost."""
-        fence, context = self._fence, copy_context()
-        if isinstance(fence, ClaimFence):
+        fence, context = self._job, copy_context()
+        if fence:
             if fence.has_deleted_claim:
                 fence.check()  # The job's time limit still applies, and so do its locks.
                 context.run(FENCE.set, None)
@@ -149,19 +150,9 @@ class _Deletion:
 
     def _applies(self, guard: Guard) -> bool:
         """Whether the servers still have to check a guard. A lock that was released guards nothing."""
-        fence = self._fence
-        if fence is None or guard.key != fence.guard.key:
-            return guard.applies is None or guard.applies()
-        if isinstance(fence, ClaimFence) and fence.has_deleted_claim:
-            return False
-        return not self._is_elsewhere(fence)
-
-    def _is_elsewhere(self, fence: Fence) -> bool:
-        """Whether a fence is known to be in another cluster. A new client learns that from its first answer."""
-        is_in_memory = isinstance(self.client, MemoryClient | AsyncMemoryClient)
-        if is_in_memory or not isinstance(fence.client, Client) or isinstance(fence.client, AsyncMemoryClient):
-            return False
-        return len({cluster_id_of(self.client), cluster_id_of(fence.client)} - {""}) > 1
+        if self._job and guard.key == self._job.guard.key:
+            return not self._job.has_deleted_claim
+        return guard.applies is None or guard.applies()
 
     def command(self) -> bytes:
         # A job may delete its own instance, and with it its claim.
@@ -185,7 +176,8 @@ class _Deletion:
             if step.succeeded or not all(map(self._applies, self._guards)):
                 return
             # The job may be deleting its own instance beside this one. That answer tells whether it had its claim.
-            if isinstance(self._fence, ClaimFence) and self._fence.is_deleting_claim and not self._own_job:
+            is_undecided = self._job and self._job.is_deleting_claim and not self._own_job
+            if is_undecided and time.monotonic() - self._called_at < _OWN_DELETE_WAIT_S:
                 self.pause_s = _OWN_DELETE_PAUSE_S
                 return
             raise LeaseLost(CLAIM_LOST if self._guards[0].revision is None else LOCK_LOST)
@@ -196,8 +188,7 @@ class _Deletion:
             self.pause_s = step.pause_s(self._start, time.monotonic() - self._called_at)
             return
         is_sweeping_data = not self._has_begun and step.next == self._end
-        is_data_gone = step.next in (b"", self._end)  # Or the servers will see to that.
-        if is_data_gone and self._own_job and not self._is_elsewhere(self._own_job):
+        if self._own_job and step.next in (b"", self._end):  # All data is gone, or the servers will see to that.
             self._own_job.has_deleted_claim = True
         if is_sweeping_data:
             empty_range = self._end, self._end

@@ -69,7 +69,7 @@ class LeaseReport:
         restored = escaped(status.restored) or self.latest.restored
         shown = replace(status, error=escaped(status.error), restored=restored, warning=escaped(status.warning))
         # A founder that has restarted hears the line again, perhaps days later, and must not seem to restore anything.
-        self._note(shown, preface="when this cluster was founded, its leader ")
+        self._note(shown, preface="when this cluster was founded, its leader reported: ")
         self._progress.show(now, next(iter(status.progress), None))
         self._current_until = now + self._stale_s
 

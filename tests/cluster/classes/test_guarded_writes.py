@@ -3,6 +3,7 @@
 import asyncio
 import signal
 from concurrent.futures import Future
+from contextvars import Context
 
 import pytest
 
@@ -176,21 +177,18 @@ def test_a_job_deletes_its_own_instance_and_another_at_once(cluster):
         assert size(own) == size(second) == 0
 
 
-def test_a_job_deletes_its_namesake_in_another_cluster_and_keeps_its_fence(cluster):
-    with Servers() as other, SyncClient(cluster.form(1).leader().address, timeout_s=60) as client:
-        with SyncClient(*other.addresses, timeout_s=60) as filler:
-            filled(filler, "own")
-        spared = filled(client, "spared")
-
-        with SyncClient(*other.addresses, timeout_s=60) as elsewhere:
-
-            def delete_namesake_and_lose_claim():
-                delete_instance(Tenant.on(elsewhere, "own"))
-                client.kv.delete(current_guard().key)
-                delete_instance(spared)
-
-            assert isinstance(outcome_in_job(filled(client, "own"), delete_namesake_and_lose_claim), LeaseLost)
-            assert (size(Tenant.on(elsewhere, "own")), size(spared)) == (0, 1)
+def test_a_job_deletes_in_another_cluster_only_outside_its_fence(cluster):
+    """That cluster cannot check the claim, and cannot be told from the job's own cluster after a recovery."""
+    with (
+        Servers() as other,
+        SyncClient(*other.addresses, timeout_s=60) as elsewhere,
+        SyncClient(cluster.form(1).leader().address, timeout_s=60) as client,
+    ):
+        own, far = filled(client, "own"), filled(elsewhere, "far")
+        assert isinstance(outcome_in_job(own, lambda: delete_instance(far)), LeaseLost)
+        assert size(far) == 1
+        assert outcome_in_job(filled(client, "next"), lambda: Context().run(delete_instance, far)) is None
+        assert size(far) == 0
 
 
 def test_a_signals_handler_may_write_while_it_interrupts_a_block(cluster):

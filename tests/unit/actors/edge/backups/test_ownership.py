@@ -165,4 +165,4 @@ def test_a_restarted_founder_does_not_report_an_old_restore_as_its_own(caplog):
     for now in (0, 1):
         report.heard(OwnershipStatus(restored="restored 3 keys"), now)
 
-    assert caplog.messages == ["when this cluster was founded, its leader restored 3 keys"]
+    assert caplog.messages == ["when this cluster was founded, its leader reported: restored 3 keys"]

@@ -50,8 +50,8 @@ class _DeleteInstance:
     Only the counters of `Table.add` and the last ids of topics are kept, so that no key or id is handed out twice.
 
     Inside a lock, a singleton or a job that has been lost, it raises LeaseLost and deletes nothing. A job that has
-    deleted its own instance can still delete others, but it can no longer call methods. If it deletes its own instance
-    on a thread that it has started, it must do so last.
+    deleted its own instance can still delete others, but it can no longer call methods. If a job hands its own instance
+    to a thread pool for deletion, delete the other instances first.
     """
 
     def __call__(self, instance: Replicated) -> None:
@@ -175,7 +175,7 @@ class _Deletion:
         if isinstance(step, Answered):
             if step.succeeded or not all(map(self._applies, self._guards)):
                 return
-            # The job may be deleting its own instance beside this one. That answer tells whether it had its claim.
+            # The job may be deleting its own instance too. If that delete succeeds, the job had not lost its claim.
             is_undecided = self._job and self._job.is_deleting_claim and not self._own_job
             if is_undecided and time.monotonic() - self._called_at < _OWN_DELETE_WAIT_S:
                 self.pause_s = _OWN_DELETE_PAUSE_S

@@ -46,13 +46,14 @@ SHOWN_MAX: Final = 3
 """At most so many servers are named."""
 
 _ADVICE: Final = (
-    "start the missing servers with their data directories, or, if a majority is permanently lost, run `quorate "
-    "recover` with a survivor's --address"
+    "start the missing servers with their data directories, or, if a majority is permanently lost, run "
+    "`recover --address` with the address of a server that has data"
 )
 _ADVICE_TO_WAIT: Final = (
     "--auto-recover will restore the cluster if the missing servers are replaced or leave the DNS name; after a few "
     "seconds, `health` shows what the recovery is waiting for"
 )
+_ADVICE_TO_ASK: Final = "to learn whether --auto-recover can act, run `health` on a server that has data"
 _ADVICE_BESIDE_ANOTHER: Final = (
     "this server has met another cluster, which `health` shows. If that cluster was recovered from this cluster and "
     "has your data, join it with an empty --data-dir; otherwise see "
@@ -179,12 +180,11 @@ def _why_empty(name: str, raft: RaftStatus, members: Sequence[GossipMember], *, 
         if member.status == MemberStatus.ALIVE and member.name != name
     ]
     ask = f"see `status` at {_some(others)}" if others else "no other member is alive"
-    # Only a server that still has data knows whether --auto-recover can act.  Both texts end with a command, to which
-    # the message adds where to run it.
-    advice = "to learn whether --auto-recover can act, run `health`" if auto_recovers else _ADVICE
+    # Only a server that still has data knows whether --auto-recover can act.
+    advice = _ADVICE_TO_ASK if auto_recovers else _ADVICE
     return (
         f"{name} has no data yet, and is waiting for a leader to add it. If this continues, the cluster has no quorum "
-        f"or cannot reach this server: {ask}; {advice} on a server that has data"
+        f"or cannot reach this server: {ask}; {advice}"
     )
 
 

@@ -22,7 +22,7 @@ def raft(voters: int, standbys: int = 0) -> RaftStatus:
 
 ADVICE = (
     "start the missing servers with their data directories, or, if a majority is permanently lost, "
-    "run `quorate recover` with a survivor's --address"
+    "run `recover --address` with the address of a server that has data"
 )
 ONE_IN_THREE = "1 of 3 voters can be reached, but a quorum needs 2"
 TWO_IN_THREE = "2 of 3 voters can be reached, which is a quorum: an election may be in progress, so try again"

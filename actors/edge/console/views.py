@@ -188,7 +188,9 @@ def _server_lines(status: ServerStatus) -> Iterator[tuple[str, object]]:
 def _backups(backups: BackupStatus) -> str:
     latest = f"the latest is {backups.latest}" if backups.latest else "none is known"
     error = backups.error or backups.ship_error
-    shipping = f"; {_shipping(backups.unshipped_s)}" if backups.ships else ""
+    # Before a cluster exists, no write is unshipped, but nothing is safe either.
+    has_begun = bool(backups.latest or backups.unshipped_s)
+    shipping = f"; {_shipping(backups.unshipped_s)}" if backups.ships and has_begun else ""
     return f"FAILING: {error}; {latest}{shipping}" if error else f"to {backups.target}; {latest}{shipping}"
 
 
@@ -253,7 +255,7 @@ def health_view(health: Row) -> str:
     head = f"{health['node']} is {words[health['verdict']]}"
     checks = *health["checks"], *health["faults"]
     lines = [f"[{'+' if check['ok'] else '-'}]{check['name']}: {check['detail']}" for check in checks]
-    if "unshipped_s" in health:
+    if "unshipped_s" in health and (health["ready"] or health["unshipped_s"]):
         lines.append(f"[i]backups: {_shipping(health['unshipped_s'])}")
     lines += [f"[i]progress: {progress}" for progress in convert(health.get("progress", ()), list[Progress])]
     lines += [f"[!]alarm: {alarm}" for alarm in health.get("alarms", ())]

@@ -338,7 +338,7 @@ def raft_view(core: RaftCore) -> RaftView:
     return RaftView(
         local=state.self_id,
         is_leader=state.engine.is_leader,
-        # The configuration may be changed once this leader has committed an entry of its term, knows which servers
+        # The configuration may be changed once this leader has committed an entry of its term, knows which voters
         # answer it, and has no earlier change still uncommitted.
         is_settled=(
             core.leader.is_established

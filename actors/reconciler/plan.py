@@ -72,6 +72,10 @@ STABILITY_WAIVED_BELOW_VOTERS = 3
 """With fewer voters than this, the cluster survives no failure, so a healthy standby gets its vote at once."""
 RELAPSE_FACTOR = 4
 """Each time a server loses its vote to a stall again, its required stable time grows by this factor, up to an hour."""
+VOTE_WAIT_S = 4.0
+"""The shortest `vote_wait_s`."""
+VOTE_WAIT_TIMEOUTS = 4
+"""Within so many election timeouts, a leader is elected, has missed a dead voter, and has moved its vote."""
 STALLED = "failed: it answers, but does not store entries"
 
 _VOTER = "voter"
@@ -104,6 +108,7 @@ class MembershipPolicy:
     dead_s: how long a server must have failed before it is removed; infinity for never.
     heard_s: a server that has not answered the leader for longer is not healthy.
     backs_up: whether there is a target for backups, and so a final backup when the quorum ends.
+    vote_wait_s: how long a stopping server waits for a successor, or for the leader to change the votes.
     """
 
     voters_max: int
@@ -113,6 +118,7 @@ class MembershipPolicy:
     dead_s: float = inf
     heard_s: float = 1.0
     backs_up: bool = False
+    vote_wait_s: float = VOTE_WAIT_S
 
     @classmethod
     def of(cls, config: NodeConfig) -> MembershipPolicy:
@@ -122,6 +128,8 @@ class MembershipPolicy:
         # lease has expired. The old cluster pauses before then, but only while that server is in its configuration. So
         # a failed server is kept for at least the lease's expiry.
         kept_s = OWNERSHIP_S[config.timing_profile] if config.auto_recover else 0.0
+        # The other half of a stop is kept for leaving and for the final backup.
+        vote_wait_s = min(VOTE_WAIT_TIMEOUTS * timing.election_max_s, config.stop_timeout / 2)
         return cls(
             voters_max=config.max_voters,
             stable_s=timing.stable_s,
@@ -130,6 +138,7 @@ class MembershipPolicy:
             dead_s=max(config.dead_server_timeout or inf, kept_s),
             heard_s=timing.election_max_s,
             backs_up=bool(config.backup_to),
+            vote_wait_s=max(vote_wait_s, VOTE_WAIT_S),
         )
 
     @property
@@ -461,7 +470,7 @@ class Planner:
         why = "" if change is None else due[change]
         refused_ids = frozenset(server for server, reason in reasons.items() if isinstance(reason, RefusalReason))
         texts = {server: str(reason) for server, reason in reasons.items()}  # msgspec encodes no subclass of str
-        # Raft takes no change until the previous one is committed, and the leader knows which servers answer.
+        # Raft takes no change until the previous one is committed, and the leader knows which voters answer.
         return Decision(change if view.is_settled else None, texts, look_again, why, needs_probe, refused_ids)
 
     def refused(self, change: Configure, why: str) -> None:

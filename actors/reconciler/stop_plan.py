@@ -42,8 +42,6 @@ NOTICE_S = 10.0
 """How long a notice holds.  A stop that takes longer repeats it."""
 TOGETHER_S = 0.25
 """Servers that are told to stop within this time hear of each other before one of them leaves."""
-VOTE_WAIT_S = 4.0
-"""How long a stopping server waits for a successor, or for the leader to change the votes."""
 NEWCOMERS_S = 0.5
 """The last servers wait so long for gossip to tell of a new one, which could take the cluster over.  A new
 server waits as long for the answer to its join."""
@@ -111,7 +109,7 @@ class Handover:
             and server.id not in stopping
             and statuses.get(server.id) != MemberStatus.LEAVING
         ]
-        is_patient = now - self.began < VOTE_WAIT_S
+        is_patient = now - self.began < self.policy.vote_wait_s
         if not view.servers and self.leaves:
             # This server is so new that it has no configuration. If a leader is adding it, it waits in order to leave
             # properly.

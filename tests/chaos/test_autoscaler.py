@@ -50,15 +50,10 @@ def test_all_servers_are_replaced(tmp_path: Path, first: str, signal: Signals) -
 
 
 @pytest.mark.long
-@pytest.mark.alone
 def test_a_group_grows_and_shrinks(tmp_path: Path) -> None:
-    """Four of seven are stopped at once, then two of three. The option for that arrives by a rollout.
-
-    The timeouts are real, because a new leader waits one election timeout for the servers that the rollout has left
-    dead. With patient servers, that wait would outlast the stop.
-    """
-    with three_under_writes(tmp_path, "--profile=lan") as (group, writer):
-        group.options = (*group.options, "--leave-on-stop")
+    """Four of seven are stopped at once, then two of three. The option for that arrives by a rollout."""
+    with three_under_writes(tmp_path) as (group, writer):
+        group.options = ("--leave-on-stop",)
         group.replace_all(SIGTERM, starts_first=True)
         for size in (7, 3, 1, 3):
             writer.knows_the_newest()

@@ -20,7 +20,7 @@ from actors.reconciler import leaving
 from actors.reconciler.actor import WAITING_PASS_S
 from actors.reconciler.messages import StopNotice
 from actors.reconciler.readiness import Readiness
-from actors.reconciler.stop_plan import Handover
+from actors.reconciler.stop_plan import NOTICE_S, Handover
 from actors.server import stopping
 from tests.simulation.gossip import CLUSTER_ID
 from tests.simulation.process import Process
@@ -36,8 +36,9 @@ _SOUND_RUNTIME: Final = SimpleNamespace(actors=list, loop_lag_s=float, loop_warn
 class Lifecycle:
     """One run of a server, from the start of its process."""
 
-    def __init__(self, process: Process) -> None:
+    def __init__(self, process: Process, stop_timeout: float = STOP_TIMEOUT_DEFAULT_S) -> None:
         self._process = process
+        self._stop_timeout = stop_timeout
         self._simulation = process.simulation
         self._gossip = process.simulation.gossip
         self._readiness = Readiness(process.id, process.simulation.weather.policy)
@@ -79,7 +80,7 @@ class Lifecycle:
             yield WAITING_PASS_S
 
     def _stop(self, end: Callable[[], None], *, leaves: bool) -> Task:
-        deadline = self._simulation.clock.now + STOP_TIMEOUT_DEFAULT_S
+        deadline = self._simulation.clock.now + self._stop_timeout
         yield from self._until(deadline - stopping.ANSWERS_S, self._resign(leaves=leaves))
         yield from self._until(deadline, self._hand_over())
         yield self._ask_s()
@@ -87,7 +88,7 @@ class Lifecycle:
 
     def _resign(self, *, leaves: bool) -> Task:
         process = self._process
-        self._give_notice()
+        self._run(self._repeat_notice())
         handover = Handover(process.id, self._simulation.weather.policy, leaves, process.local_now())
         while True:
             members = self._gossip.seen_by(process.id)
@@ -103,6 +104,11 @@ class Lifecycle:
                 yield stopping.STEP_S
         if step.kind == "leave":
             yield from self._leave()
+
+    def _repeat_notice(self) -> Task:
+        while True:
+            self._give_notice()
+            yield NOTICE_S / 2
 
     def _give_notice(self) -> None:
         members = self._gossip.seen_by(self._process.id)

@@ -16,8 +16,8 @@ from typing import Final
 
 from attrs import evolve
 
-from actors.config import NodeConfig
-from actors.gossip.config import LAN
+from actors.config import STOP_TIMEOUT_DEFAULT_S, NodeConfig
+from actors.gossip.config import LAN, WAN
 from actors.reconciler.plan import MembershipPolicy
 from actors.runtime.actor import Sender
 from tests.simulation import bad_memory
@@ -35,11 +35,15 @@ from transport.protocol import Response
 STEPS: Final = 3
 SIZES: Final = (1, 2, 3, 3, 4, 5, 7)
 MIXED_REPLACEMENTS: Final = 5
-PAUSE_MAX_S: Final = 2.0
+PAUSE_MAX_TIMEOUTS: Final = 2
+"""Writes may pause for so many election timeouts."""
 PATIENCE_S: Final = 60.0
 """For one probe, or for the votes to settle."""
 LAN_SHARE: Final = 0.15
 """Of runs.  They cost more than those of the local profile: votes move after ten seconds."""
+WAN_SHARE: Final = 0.1
+WAN_STOP_TIMEOUT_S: Final = 25.0
+"""What the manual advises for the profile `wan`."""
 
 
 class PlatformRun(Simulation):
@@ -63,14 +67,17 @@ class PlatformRun(Simulation):
         self._signals_within_s = hosts.choice((0.02, 0.3, 1.0))
         self._hosts_vanish = hosts.random() < 0.5
         """A killed server's host goes with it, so no refused connection tells the others."""
-        unnoticed_s = self.weather.timing.election_max_s if self._hosts_vanish else 0.0
-        self._availability = Availability(self, PAUSE_MAX_S + unnoticed_s)
-        if self._profile == "lan":
-            self.gossip.config = LAN
+        timeouts = PAUSE_MAX_TIMEOUTS + self._hosts_vanish
+        self._availability = Availability(self, timeouts * self.weather.timing.election_max_s)
+        if self._profile != "local":
+            self.gossip.config = WAN if self._profile == "wan" else LAN
 
     def _draw_weather(self, rng: random.Random) -> Weather:
-        self._profile = "lan" if rng.random() < LAN_SHARE else "local"
-        config = NodeConfig(Path("unused"), profile=self._profile, max_voters=rng.choice((3, 5, 5)))
+        self._profile = rng.choices(("lan", "local", "wan"), (LAN_SHARE, 1 - LAN_SHARE - WAN_SHARE, WAN_SHARE))[0]
+        self._stop_timeout = WAN_STOP_TIMEOUT_S if self._profile == "wan" else STOP_TIMEOUT_DEFAULT_S
+        config = NodeConfig(
+            Path("unused"), profile=self._profile, max_voters=rng.choice((3, 5, 5)), stop_timeout=self._stop_timeout
+        )
         return evolve(
             Weather.of(rng),
             voters=rng.choice((3, 3, 5)),
@@ -221,7 +228,7 @@ class PlatformRun(Simulation):
         self._group += processes
         for process in processes:
             self.gossip.point_at(process.id, (other.id for other in self._group))
-            life = self._lives[process.id] = Lifecycle(process)
+            life = self._lives[process.id] = Lifecycle(process, self._stop_timeout)
             self.clock.later(self._choices.uniform(0.2, 0.6), life.start)
             self._note(process, "is started")
         self._await_ready(processes)

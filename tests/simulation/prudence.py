@@ -58,7 +58,11 @@ class Prudence:
 
     def _is_missed(self, id_: str) -> bool:
         process = self._simulation.processes[id_]
-        return not process.is_alive and process.died_at < self._simulation.clock.now - MISSED_S
+        return not process.is_alive and process.died_at < self._simulation.clock.now - self._missed_s
+
+    @property
+    def _missed_s(self) -> float:
+        return MISSED_S
 
     def _is_sound(self, id_: str, patience_s: float) -> bool:
         since = self._simulation.clock.now - patience_s
@@ -73,6 +77,11 @@ class Prudence:
 
 class ExactPrudence(Prudence):
     """Also judges promotions.  It needs a good network, where no late message makes a dead server look alive."""
+
+    @property
+    def _missed_s(self) -> float:
+        """The profile `wan` has longer timeouts than the second of the other two."""
+        return MISSED_S * self._simulation.weather.timing.election_max_s
 
     def decides(self, leader: Process, change: Configure, servers: tuple[Server, ...]) -> None:
         """A dead server gets no vote, and the majority does not grow while a voter is dead."""

@@ -6,9 +6,12 @@ from tests.simulation.runner import run_seed
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", [*range(4), 7, 90])
 def test_writes_go_on_while_a_platform_replaces_and_scales(seed: int) -> None:
-    """The platform looks only at readiness.  No write is lost, no pause is long, and the votes follow."""
+    """The platform looks only at readiness.  No write is lost, no pause is long, and the votes follow.
+
+    The last two seeds have the profile `wan`.
+    """
     outcome = run_seed(seed, scenario="platform")
 
     assert outcome.held, f"{outcome.invariant}: {outcome.message}; {outcome.replay}"

@@ -4,7 +4,8 @@ import pytest
 from msgspec.structs import replace
 
 from actors.reconciler.messages import StopNotice
-from actors.reconciler.stop_plan import NEWCOMERS_S, NOTICE_S, TOGETHER_S, VOTE_WAIT_S, Handover, StopNotices
+from actors.reconciler.plan import VOTE_WAIT_S
+from actors.reconciler.stop_plan import NEWCOMERS_S, NOTICE_S, TOGETHER_S, Handover, StopNotices
 from tests.unit.actors.reconciler.harness import LATER_S, NOW, Stage, member, policy, server, view
 
 

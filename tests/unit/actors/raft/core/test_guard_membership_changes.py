@@ -94,6 +94,18 @@ def test_a_new_leader_finds_out_who_answers_before_it_changes_anything() -> None
     assert heard["s1"] < stage.timing.election_min_s
 
 
+def test_a_new_leader_does_not_wait_for_a_dead_standby() -> None:
+    """A rollout leaves such standbys, and its next voter would stop before the leader has moved the vote."""
+    stage = Stage(voters=3, standbys=1)
+    stage.cut_off = {"s3"}
+    stage.elect("s0")
+    stage.pass_time(2 * stage.timing.heartbeat_s)
+
+    view = raft_view(stage["s0"].core)
+    assert view.is_settled
+    assert [server.id for server in view.servers if not server.match_index] == ["s3"]
+
+
 # --- row 13: the configuration is a function of snapshot and log -----------------------------------------------------
 
 

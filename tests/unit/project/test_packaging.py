@@ -222,6 +222,7 @@ def test_no_aiohttp_with_known_request_smuggling_is_allowed(version: str) -> Non
 def test_the_wheel_hosts_a_server(installed: Path, tmp_path: Path) -> None:
     """The server's process finds Quorate's modules, and not the program's of the same names."""
     (tmp_path / "storage.py").write_text("raise RuntimeError")
+    (tmp_path / "data").mkdir(mode=0o700)
     program = (
         "from quorate import NodeConfig, hosted\n"
         f"with hosted(NodeConfig('data', bind='127.0.0.1:{free_ports(2)}'), timeout_s=60) as client:\n"

@@ -5,7 +5,7 @@ vote. It does not wait if the cluster already has its maximum of voters, and all
 the server is ready, it stays ready, because another server's failure must not take it out of the load balancer.
 
 Until then, this server's reconciler keeps asking the leader for its `RaftView`, and passes each one to `look`. A view
-counts as settled once the leader has committed its configuration and knows which servers answer it.
+counts as settled once the leader has committed its configuration and knows which voters answer it.
 """
 
 from collections.abc import Mapping

@@ -49,9 +49,9 @@ class _DeleteInstance:
     the servers finish it even if your process exits. You can keep using the object afterwards, and it starts out empty.
     Only the counters of `Table.add` and the last ids of topics are kept, so that no key or id is handed out twice.
 
-    Inside a lock, a singleton or a job that has been lost, it raises LeaseLost and deletes nothing. A job that has
-    deleted its own instance can still delete others, but it can no longer call methods. If a job hands its own instance
-    to a thread pool for deletion, delete the other instances first.
+    Inside a lock, a singleton or a job that has been lost, it raises LeaseLost and deletes nothing. Let a job delete
+    its own instance last. All jobs of that instance go with it, so nothing retries them, and they can no longer call
+    methods.
     """
 
     def __call__(self, instance: Replicated) -> None:
@@ -173,10 +173,11 @@ class _Deletion:
         step = _decode_step(answer)
         self._has_asked = isinstance(step, Answered) and step.succeeded
         if isinstance(step, Answered):
+            # The job may be deleting its own instance too. If that delete succeeds, the job had not lost its claim.
+            # This is read before the guards, because that delete may end in between, in another thread.
+            is_undecided = self._job and self._job.is_deleting_claim and not self._own_job
             if step.succeeded or not all(map(self._applies, self._guards)):
                 return
-            # The job may be deleting its own instance too. If that delete succeeds, the job had not lost its claim.
-            is_undecided = self._job and self._job.is_deleting_claim and not self._own_job
             if is_undecided and time.monotonic() - self._called_at < _OWN_DELETE_WAIT_S:
                 self.pause_s = _OWN_DELETE_PAUSE_S
                 return

@@ -6,12 +6,12 @@ from unittest.mock import PropertyMock, patch
 from msgspec.structs import replace
 
 from actors.persistence import PersistenceActor
-from actors.raft import turn
 from actors.raft.core import stuck_disk
 from actors.raft.core.engine import Engine
 from actors.raft.core.journal import Journal
 from actors.raft.core.leader import Leader
 from actors.raft.core.stuck_disk import StuckDisk
+from actors.raft.store import log_clock
 from actors.raft.store.log_clock import LogClock
 from actors.runtime.actor import Sender
 from actors.runtime.jobs import BlockingJobs, Job
@@ -138,7 +138,7 @@ def a_successor_counts_the_stall() -> Patch:
     original = LogClock.follow
 
     def follow(self: LogClock, now: float) -> None:
-        with patch.multiple(turn, STAMP_S=inf, STALLED_S=inf):
+        with patch.multiple(log_clock, STAMP_S=inf, STALLED_S=inf):
             original(self, now)
 
     return patch.object(LogClock, "follow", follow)

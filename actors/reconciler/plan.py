@@ -128,7 +128,7 @@ class MembershipPolicy:
         # lease has expired. The old cluster pauses before then, but only while that server is in its configuration. So
         # a failed server is kept for at least the lease's expiry.
         kept_s = OWNERSHIP_S[config.timing_profile] if config.auto_recover else 0.0
-        # The other half of a stop is kept for leaving and for the final backup.
+        # The wait takes at most half of a long stop, because the server still has to leave or make the final backup.
         vote_wait_s = min(VOTE_WAIT_TIMEOUTS * timing.election_max_s, config.stop_timeout / 2)
         return cls(
             voters_max=config.max_voters,

@@ -50,8 +50,8 @@ class _DeleteInstance:
     Only the counters of `Table.add` and the last ids of topics are kept, so that no key or id is handed out twice.
 
     Inside a lock, a singleton or a job that has been lost, it raises LeaseLost and deletes nothing. Let a job delete
-    its own instance last. All jobs of that instance go with it, so nothing retries them, and they can no longer call
-    methods.
+    its own instance last. Deleting an instance also deletes its jobs, so a job that is still running cannot call
+    methods afterwards, and is not retried.
     """
 
     def __call__(self, instance: Replicated) -> None:
@@ -174,7 +174,7 @@ class _Deletion:
         self._has_asked = isinstance(step, Answered) and step.succeeded
         if isinstance(step, Answered):
             # The job may be deleting its own instance too. If that delete succeeds, the job had not lost its claim.
-            # This is read before the guards, because that delete may end in between, in another thread.
+            # We read the flag before the guards, because another thread may finish that delete in between.
             is_undecided = self._job and self._job.is_deleting_claim and not self._own_job
             if step.succeeded or not all(map(self._applies, self._guards)):
                 return

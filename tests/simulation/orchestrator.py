@@ -17,7 +17,7 @@ from typing import Final
 from attrs import evolve
 
 from actors.config import STOP_TIMEOUT_DEFAULT_S, NodeConfig
-from actors.gossip.config import LAN, WAN
+from actors.gossip.config import gossip_config
 from actors.reconciler.plan import MembershipPolicy
 from actors.runtime.actor import Sender
 from tests.simulation import bad_memory
@@ -70,7 +70,7 @@ class PlatformRun(Simulation):
         timeouts = PAUSE_MAX_TIMEOUTS + self._hosts_vanish
         self._availability = Availability(self, timeouts * self.weather.timing.election_max_s)
         if self._profile != "local":
-            self.gossip.config = WAN if self._profile == "wan" else LAN
+            self.gossip.config = gossip_config(self._profile)
 
     def _draw_weather(self, rng: random.Random) -> Weather:
         self._profile = rng.choices(("lan", "local", "wan"), (LAN_SHARE, 1 - LAN_SHARE - WAN_SHARE, WAN_SHARE))[0]

@@ -80,7 +80,7 @@ class ExactPrudence(Prudence):
 
     @property
     def _missed_s(self) -> float:
-        """The profile `wan` has longer timeouts than the second of the other two."""
+        """MISSED_S is meant for an election timeout of 1 s, and the profile `wan` has a longer one."""
         return MISSED_S * self._simulation.weather.timing.election_max_s
 
     def decides(self, leader: Process, change: Configure, servers: tuple[Server, ...]) -> None:

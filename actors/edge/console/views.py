@@ -188,7 +188,7 @@ def _server_lines(status: ServerStatus) -> Iterator[tuple[str, object]]:
 def _backups(backups: BackupStatus) -> str:
     latest = f"the latest is {backups.latest}" if backups.latest else "none is known"
     error = backups.error or backups.ship_error
-    # Before a cluster exists, no write is unshipped, but nothing is safe either.
+    # "Every write is shipped" would mislead while there is no cluster or no backup yet.
     has_begun = bool(backups.latest or backups.unshipped_s)
     shipping = f"; {_shipping(backups.unshipped_s)}" if backups.ships and has_begun else ""
     return f"FAILING: {error}; {latest}{shipping}" if error else f"to {backups.target}; {latest}{shipping}"

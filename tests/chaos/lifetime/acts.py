@@ -161,7 +161,7 @@ class Lifetime:
     async def recover(self) -> None:
         """Two servers are lost, and the third has missed their last writes and holders."""
         site, survivor, keys = self._site, self._site.servers[0], dict(self._keys)
-        # The next holder will be deposed. It has to use etcd's API, because a native one would notice and let go.
+        # The next holder will be deposed. It has to use etcd's API, because a native holder would notice and let go.
         unaware = await self._join(Etcd)
         while self._queue.index(unaware) > 1:
             await self._release()

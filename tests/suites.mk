@@ -115,8 +115,10 @@ long: $(RECIPES_READY) ## The tests that take too long for CI, with new seeds (8
 ifdef ROUNDS
 	@QUORATE_SEED=random QUORATE_CHAOS_ROUNDS=$(ROUNDS) $(RUN) -m pytest tests/chaos -m chaos -rP
 else
-	@QUORATE_SEED=random $(RUN) -m pytest -m "long and not alone" -n $$((2 * $$(nproc) + 1)) --dist worksteal
-	@QUORATE_SEED=random $(RUN) -m pytest tests/cluster tests/chaos -m "long and alone"
+	@# The second half runs even if the first fails, so that you learn of all failures at once.
+	@export QUORATE_SEED=random; \
+	$(RUN) -m pytest -m "long and not alone" -n $$((2 * $$(nproc) + 1)) --dist worksteal; first=$$?; \
+	$(RUN) -m pytest tests/cluster tests/chaos -m "long and alone" && exit $$first
 endif
 
 long-extras: $(ETCD_READY) $(RECIPES_READY) ## The long tests that make etcd, operating and recipes leave out, and Celery beats whose leader dies (Debian: etcd-server, etcd-client)

@@ -333,6 +333,7 @@ class Trial:
         fleet, ledger = self._fleet, self._ledger
         elsewhere = {"QUORATE_BACKUP_TO": fleet.variables["QUORATE_BACKUP_TO"] + "-elsewhere"}
         alone = {"QUORATE_PEER": "", "QUORATE_BOOTSTRAP_EXPECT": "1", "QUORATE_BACKUP_TO": ""}
+        alone["QUORATE_DATA_DIR"] = str(fleet.folder / "stray")  # A lone server would refuse a relative path.
         fleet.scale(0)
         self._come_back(QUORATE_SHIP_EVERY="1h")
         with _breaking(LOST):
@@ -342,7 +343,8 @@ class Trial:
         ledger.confirmed |= {"/shows/0/seats/A1": "never stored"}
         with _breaking(LOST):
             ledger.check()
-        ledger.confirmed, ledger.faults[SOLD_TWICE] = ledger.stored(), []
+        # The rival now owns some of the stored seats, and would get those again without any stray.
+        ledger.confirmed, ledger.faults[SOLD_TWICE] = {}, []
         with _breaking(SOLD_TWICE, SECOND_CLUSTER), self._under_bookings():
             fleet.start(1, **alone)
             wait_until("the stray sells a seat", lambda: ledger.faults[SOLD_TWICE], READY_S)

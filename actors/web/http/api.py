@@ -237,8 +237,8 @@ class HttpApi:
             since = _integer("Last-Event-ID", last) if last else _number(request, "since", 0)
             await self._check_reached(request, since)
             return since
-        # The watch begins now.  Any page of keys tells the store's present revision.
-        page, _ = await self._query(request, store.list_keys(limit=1))
+        # The watch begins now.
+        page, _ = await self._query(request, _empty_page())
         return int(page.revision)
 
     async def _check_reached(self, request: web.Request, revision: int) -> None:
@@ -247,11 +247,11 @@ class HttpApi:
         This server's own copy may be behind.  So if that copy lacks the revision, a linearizable read at the revision
         decides.  If that read gets no answer, as without a leader, the revision is accepted.
         """
-        own, _, _ = await self._ask(request, "read", [store.list_keys(limit=1), STALE])
+        own, _, _ = await self._ask(request, "read", [_empty_page(), STALE])
         if revision <= _checked(own).revision:
             return
         try:
-            then, _, _ = await self._ask(request, "read", [store.list_keys(limit=1, revision=revision), LINEARIZABLE])
+            then, _, _ = await self._ask(request, "read", [_empty_page(revision), LINEARIZABLE])
         except ApiError:
             return
         result = _decoded(then)
@@ -490,6 +490,15 @@ class HttpApi:
         if answer.code != Code.OK:
             raise ApiError(_STATUS.get(Code(answer.code), 500), answer.code, answer.message)
         return decode_payload(answer.payload)
+
+
+def _empty_page(revision: int = 0) -> bytes:
+    """A query for the store's revision, which every page has. No ordinary key begins with this prefix.
+
+    The store's first key might have a megabyte. If a thousand watches began by reading it, other reads would wait for
+    seconds.
+    """
+    return store.list_keys("\0", limit=1, revision=revision)
 
 
 def _readable(request: web.Request) -> dict[str, Any]:

@@ -11,6 +11,7 @@ from actors.runtime.actor import Timeout
 from actors.web.http import api as http_api
 from storage.kv.messages.protocol import put
 from tests.unit.actors.web.http.fakes import Http
+from transport.protocol import decode_payload
 
 BROWSER = {"Accept": "text/event-stream"}
 """What every EventSource sends."""
@@ -56,6 +57,18 @@ async def test_the_head_of_a_stream_ends(http: Http) -> None:
     assert b" 200 " in first.splitlines()[0]
     assert b"Content-Type: text/event-stream" in first
     assert b" 200 " in second.splitlines()[0]
+
+
+@pytest.mark.parametrize(("since", "status"), [("", 200), ("&since=1", 200), ("&since=9", 400)])
+async def test_a_watch_begins_without_reading_a_value(http: Http, since: str, status: int) -> None:
+    """A thousand watches that each read a megabyte would hold up other clients' reads for seconds."""
+    store = http.gateway.store
+    store.apply(put("a", b"x" * 1_000_000))
+
+    assert await http.status_of("GET", f"/v1/watch?key=k{since}") == status
+
+    queries = [decode_payload(request.payload)[0] for request in http.gateway.requests if request.op == "read"]
+    assert max(len(store.read(query)) for query in queries) < 1_000
 
 
 @pytest.mark.usefixtures("forgetful")

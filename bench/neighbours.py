@@ -5,7 +5,7 @@
 Three servers have 1 GiB each.  In each row one client misbehaves at one port of the leader, while another user writes,
 reads and watches there.  A ROW is a port, a misbehaviour, or both: grpc, unread-ranges, grpc/unread-ranges.
 
-"CPU s" is the most processor time that the leader used during one put: judge by it on a busy machine.  "MiB" is the
+"CPU s" is the most processor time that the leader used during one call: judge by it on a busy machine.  "MiB" is the
 leader's peak.
 """
 
@@ -43,7 +43,7 @@ from bench.harness.usage import cpu_s, forget_peak_rss, peak_rss_mb
 
 MEMORY_BYTES: Final = 1 << 30
 CAPPED: Final = ("sh", "-c", f'ulimit -d {MEMORY_BYTES >> 10} && exec "$@"', "sh", sys.executable, "cli.py")
-PUT_MAX_S: Final = 0.5
+CALL_MAX_S: Final = 0.5
 WATCH_MAX_S: Final = 1.0
 LARGE_KEYS: Final = 30
 LARGE: Final = b"x" * 1_000_000
@@ -51,8 +51,8 @@ SHOP: Final = "shop/large/"
 
 
 @frozen
-class Put:
-    """How long a put took, and the server's processor time meanwhile."""
+class Timing:
+    """How long a put or a get took, and the server's processor time meanwhile."""
 
     took_s: float
     cpu_s: float
@@ -160,8 +160,8 @@ def misbehaving(server: SecuredServer, port: str, name: str) -> Iterator[None]:
         process.join()
 
 
-def work_steadily(server: SecuredServer, port: str, prefix: str, seconds: float, puts: list[Put]) -> None:
-    """Put, get and watch, and note the time of each put.  Raises one of BROKEN at a refusal or a missing change."""
+def work_steadily(server: SecuredServer, port: str, prefix: str, seconds: float, timings: list[Timing]) -> None:
+    """Put, get and watch, and time each put and get.  Raises one of BROKEN at a refusal or a missing change."""
     after, heard = report(server, "/v1/kv?prefix=none")["revision"], bytearray()
     written: list[str] = []
 
@@ -176,13 +176,15 @@ def work_steadily(server: SecuredServer, port: str, prefix: str, seconds: float,
     watching.start()
     with closing(PORTS[port](server, "steady")) as writer:
         end = time.monotonic() + seconds
-        while (began := time.monotonic()) < end:
-            key, used_s = f"{prefix}{len(written):06}", cpu_s(server.pid)
+        while time.monotonic() < end:
+            key = f"{prefix}{len(written):06}"
             # Small answers need no room at the server, so some are large.
-            ask(writer, writer.put(key, LARGE[: 100 if len(written) % 5 else 70_000]))
-            puts.append(Put(time.monotonic() - began, cpu_s(server.pid) - used_s))
+            value = LARGE[: 100 if len(written) % 5 else 70_000]
+            for call in (writer.put(key, value), writer.get(key)):
+                began, used_s = time.monotonic(), cpu_s(server.pid)
+                ask(writer, call)
+                timings.append(Timing(time.monotonic() - began, cpu_s(server.pid) - used_s))
             written.append(key)
-            ask(writer, writer.get(key))
             time.sleep(0.05)
         ask(writer, writer.put(prefix + "last", b""))
         watching.join(WATCH_MAX_S)
@@ -215,20 +217,20 @@ def run_row(servers: list[SecuredServer], row: str, seconds: float) -> bool:
     leader = servers[max(range(len(servers)), key=lambda at: before[at]["role"] == "leader")]
     forget_peak_rss(leader.pid)
     logged, misses = leader.log.stat().st_size, []
-    puts: list[Put] = []
+    timings: list[Timing] = []
     try:
         with misbehaving(leader, port, name):
-            work_steadily(leader, port, f"till/{row}/", seconds * MISBEHAVIOURS[name].rounds, puts)
+            work_steadily(leader, port, f"till/{row}/", seconds * MISBEHAVIOURS[name].rounds, timings)
         if [report(server, "/v1/status")["term"] for server in servers] != [status["term"] for status in before]:
             misses.append("an election")
     except BROKEN as error:
         misses.append(str(error)[:160])
-    if (slowest_s := max((put.took_s for put in puts), default=0)) > PUT_MAX_S:
-        misses.append("a slow put")
+    if (slowest_s := max((one.took_s for one in timings), default=0)) > CALL_MAX_S:
+        misses.append("a slow call")
     if b"MemoryError" in leader.log.read_bytes()[logged:]:
         misses.append("out of memory")
     peak_mb = peak_rss_mb(leader.pid) if leader.is_running() else 0
-    figures = f"{len(puts):5} {slowest_s:10.3f} {max((put.cpu_s for put in puts), default=0):6.2f} {peak_mb:5.0f}"
+    figures = f"{len(timings):5} {slowest_s:10.3f} {max((one.cpu_s for one in timings), default=0):6.2f} {peak_mb:5.0f}"
     print(f"{row:28} {figures}  {'MISS: ' + '; '.join(misses) if misses else 'ok'}", flush=True)
     return not misses
 
@@ -247,7 +249,7 @@ def main() -> None:
     rows = [row for row in names if not options.rows or names[row].intersection(options.rows)]
     files = min(resource.getrlimit(resource.RLIMIT_NOFILE)[1], 65_536)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files, files))
-    print(f"{'port/misbehaviour':28}  puts  slowest s  CPU s   MiB", flush=True)
+    print(f"{'port/misbehaviour':28} calls  slowest s  CPU s   MiB", flush=True)
     misses = 0
     while rows:
         with cluster() as servers:

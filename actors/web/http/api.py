@@ -225,33 +225,33 @@ class HttpApi:
                 f"this server already has {self._counts.streams.used} open watches; try again later",
             )
         try:
-            stream = WatchStream(watched, is_prefix=is_prefix, after=await self._since(request))
+            stream = WatchStream(watched, is_prefix=is_prefix, after=await self._since(request, watched))
             return await stream.run(request, partial(self._watched, request))
         finally:
             self._counts.streams.release(client)
 
-    async def _since(self, request: web.Request) -> int:
+    async def _since(self, request: web.Request, watched: str) -> int:
         """The revision after which a watch begins.  A browser that connects again says where it was."""
         last = request.headers.get("Last-Event-ID", "")
         if "since" in request.query or last:
             since = _integer("Last-Event-ID", last) if last else _number(request, "since", 0)
-            await self._check_reached(request, since)
+            await self._check_reached(request, watched, since)
             return since
         # The watch begins now.
-        page, _ = await self._query(request, _empty_page())
+        page, _ = await self._query(request, _empty_page(watched))
         return int(page.revision)
 
-    async def _check_reached(self, request: web.Request, revision: int) -> None:
+    async def _check_reached(self, request: web.Request, watched: str, revision: int) -> None:
         """Refuse a revision that the store has not reached.
 
         This server's own copy may be behind.  So if that copy lacks the revision, a linearizable read at the revision
         decides.  If that read gets no answer, as without a leader, the revision is accepted.
         """
-        own, _, _ = await self._ask(request, "read", [_empty_page(), STALE])
+        own, _, _ = await self._ask(request, "read", [_empty_page(watched), STALE])
         if revision <= _checked(own).revision:
             return
         try:
-            then, _, _ = await self._ask(request, "read", [_empty_page(revision), LINEARIZABLE])
+            then, _, _ = await self._ask(request, "read", [_empty_page(watched, revision), LINEARIZABLE])
         except ApiError:
             return
         result = _decoded(then)
@@ -492,13 +492,14 @@ class HttpApi:
         return decode_payload(answer.payload)
 
 
-def _empty_page(revision: int = 0) -> bytes:
-    """A query for the store's revision, which every page has. No ordinary key begins with this prefix.
+def _empty_page(watched: str, revision: int = 0) -> bytes:
+    """A query for the store's revision, which every page has.
 
-    The store's first key might have a megabyte. If a thousand watches began by reading it, other reads would wait for
-    seconds.
+    It asks for a prefix that no ordinary key has, because a value may have a megabyte. If a thousand watches began by
+    reading one, other reads would wait for seconds. The prefix begins with `watched`, because the key file of
+    `quorate page` may not allow other keys.
     """
-    return store.list_keys("\0", limit=1, revision=revision)
+    return store.list_keys(watched + "\0", limit=1, revision=revision)
 
 
 def _readable(request: web.Request) -> dict[str, Any]:

@@ -9,7 +9,7 @@ import pytest
 
 from actors.runtime.actor import Timeout
 from actors.web.http import api as http_api
-from storage.kv.messages.protocol import put
+from storage.kv.messages.protocol import decode_query, put
 from tests.unit.actors.web.http.fakes import Http
 from transport.protocol import decode_payload
 
@@ -63,12 +63,14 @@ async def test_the_head_of_a_stream_ends(http: Http) -> None:
 async def test_a_watch_begins_without_reading_a_value(http: Http, since: str, status: int) -> None:
     """A thousand watches that each read a megabyte would hold up other clients' reads for seconds."""
     store = http.gateway.store
-    store.apply(put("a", b"x" * 1_000_000))
+    store.apply(put("k", b"x" * 1_000_000))
 
     assert await http.status_of("GET", f"/v1/watch?key=k{since}") == status
 
     queries = [decode_payload(request.payload)[0] for request in http.gateway.requests if request.op == "read"]
     assert max(len(store.read(query)) for query in queries) < 1_000
+    # `quorate page` sends these with a key file that may allow nothing else.
+    assert all(decode_query(query).prefix.startswith("k") for query in queries)
 
 
 @pytest.mark.usefixtures("forgetful")

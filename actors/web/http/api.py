@@ -493,11 +493,11 @@ class HttpApi:
 
 
 def _empty_page(watched: str, revision: int = 0) -> bytes:
-    """A query for the store's revision, which every page has.
+    """A query for a page without keys, from which the caller learns the store's revision.
 
-    It asks for a prefix that no ordinary key has, because a value may have a megabyte. If a thousand watches began by
-    reading one, other reads would wait for seconds. The prefix begins with `watched`, because the key file of
-    `quorate page` may not allow other keys.
+    No ordinary key has this prefix. We avoid real keys, because other reads would wait for seconds if a thousand new
+    watches each read a large value. The prefix begins with `watched`, because the key file of `quorate page` may not
+    allow other keys.
     """
     return store.list_keys(watched + "\0", limit=1, revision=revision)
 
